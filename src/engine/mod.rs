@@ -473,6 +473,7 @@ impl Engine {
         self.start_held_back(fx);
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.end_leases(&mut self.core, fx);
+            coordinator.leading.members.proceed(&mut self.core, fx);
             coordinator.checkpoint.begin_if_requested(&mut self.core, fx);
         }
         self.queries.process_next(&mut self.core, fx);

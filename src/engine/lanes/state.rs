@@ -14,8 +14,8 @@ use crate::request::Request;
 use crate::route::{Claim, ClaimId, Latches};
 use crate::shard::Shard;
 
-/// A member that has not answered for so many ticks is silent: five election timeouts.
-const SILENT_TICKS: u32 = 50;
+/// Only few entries are kept for a member that has not answered for so many ticks: five election timeouts.
+const AWAY_TICKS: u32 = 50;
 
 /// A request or claim that waits for latches.
 #[derive(Debug)]
@@ -97,6 +97,7 @@ impl LaneState {
         self.latches = Latches::default();
         self.awaiting_keys.retain(|(_, message)| !message.is_of_epoch());
         self.proposals.leave();
+        self.silent_ticks.clear();
     }
 
     /// A record with this revision was appended to the batch; see [`Proposals::add_revision`].
@@ -115,14 +116,14 @@ impl LaneState {
     }
 
     /// Called at each tick of the Raft clock while this member leads: sets `replicated_index`. If the
-    /// entries in memory have more than `bytes_max`, they are not kept for silent members.
+    /// entries in memory have more than `bytes_max`, they are not kept for members that are away.
     pub fn update_replicated(&mut self, bytes_max: u64) {
         let keeps_all = self.group.bytes() as u64 <= bytes_max;
         self.replicated_index = u64::MAX;
         for (member, matched) in self.group.followers() {
             let ticks = self.silent_ticks.entry(member).or_default();
             *ticks = if self.group.has_heard_from(member) { 0 } else { ticks.saturating_add(1) };
-            if keeps_all || *ticks < SILENT_TICKS {
+            if keeps_all || *ticks < AWAY_TICKS {
                 self.replicated_index = self.replicated_index.min(matched);
             }
         }
@@ -131,10 +132,13 @@ impl LaneState {
     /// Whether `member` has answered in the last two election timeouts. raft-rs forgets after each of them which members
     /// have answered.
     pub fn has_answered(&self, member: u64) -> bool {
-        let is_recent = |ticks: &u32| *ticks <= ELECTION_TICKS as u32;
         self.group.has_heard_from(member)
-            || self.group.matched(member) > 0
-                && self.silent_ticks.get(&member).is_some_and(is_recent)
+            || self.group.matched(member) > 0 && !self.is_silent(member)
+    }
+
+    /// Whether this leader has waited for an answer of `member` for more than an election timeout.
+    pub fn is_silent(&self, member: u64) -> bool {
+        self.silent_ticks.get(&member).is_some_and(|ticks| *ticks > ELECTION_TICKS as u32)
     }
 
     /// The newest entry such that `watermark` covers it and all entries before it. In lane 0 it is

@@ -48,13 +48,42 @@ impl MemberChanges {
         change: MemberChange,
         fx: &mut Effects,
     ) {
-        if self.running.is_some() {
-            return self.waiting.push_back((origin, change));
+        self.waiting.push_back((origin, change));
+        self.proceed(core, fx);
+    }
+
+    /// Begins the next change that waits, unless one is in progress. Called in each turn.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        while self.running.is_none()
+            && let Some((origin, change)) = self.waiting.pop_front()
+        {
+            let lane = &core.lanes[0];
+            let is_new = |member| core.members.voters.is_without(member);
+            let may_answer = |member| !is_new(member) && !lane.is_silent(member);
+            match changed(core, &change) {
+                Ok(changed) if are_started(core, &changed, |member| lane.has_answered(member)) => {
+                    self.begin(core, origin, &change, changed, fx);
+                }
+                // A new leader needs only a quorum to serve. The answers of the others may still come.
+                Ok(changed) if are_started(core, &changed, may_answer) => {
+                    return self.waiting.push_front((origin, change));
+                }
+                refused => {
+                    let error = refused.err().unwrap_or(MemberError::NotEnoughStarted);
+                    core.respond(origin, Err(Error::Member(error)), fx);
+                }
+            }
         }
-        let changed = match changed(core, &change) {
-            Ok(changed) => changed,
-            Err(error) => return core.respond(origin, Err(Error::Member(error)), fx),
-        };
+    }
+
+    fn begin(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        change: &MemberChange,
+        changed: Configuration,
+        fx: &mut Effects,
+    ) {
         if !changed.members.iter().any(|member| member.id == core.members.id) {
             // A leader does not remove itself: it transfers its leadership, and the next leader
             // makes the change. If another member has forwarded the request, that member sends it
@@ -64,7 +93,7 @@ impl MemberChanges {
             return core.respond(origin, Err(Error::NoLeader), fx);
         }
         let promoted = match change {
-            MemberChange::Promote(id) => Some(id),
+            MemberChange::Promote(id) => Some(*id),
             _ => None,
         };
         self.log(core, changed, Some((origin, promoted)));
@@ -141,12 +170,7 @@ impl MemberChanges {
             return;
         }
         self.running = None;
-        // If a change is refused, the next one can begin at once.
-        while self.running.is_none()
-            && let Some((origin, change)) = self.waiting.pop_front()
-        {
-            self.change(core, origin, change, fx);
-        }
+        self.proceed(core, fx);
     }
 }
 
@@ -215,15 +239,13 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
             members[at].peer_ur_ls.clone_from(peer_urls);
         }
     }
-    let changed = Configuration { version, members, joining, marks, birth };
-    check_started(core, &changed)?;
-    Ok(changed)
+    Ok(Configuration { version, members, joining, marks, birth })
 }
 
-/// Refuses a change if the members that this one hears from would be no quorum afterwards. That
-/// is checked with and without the votes of joining members.
-fn check_started(core: &Core, changed: &Configuration) -> Result<(), MemberError> {
-    let is_started = |id: &&u64| **id == core.members.id || core.lanes[0].has_answered(**id);
+/// Whether this member and those for which `runs` is true are a quorum after a change, with and without the votes of
+/// joining members.
+fn are_started(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> bool) -> bool {
+    let is_started = |id: &&u64| **id == core.members.id || runs(**id);
     let have_quorum = |voters: &[u64]| voters.iter().filter(is_started).count() > voters.len() / 2;
     let voters = |of: &Configuration| -> Vec<u64> {
         of.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
@@ -231,10 +253,7 @@ fn check_started(core: &Core, changed: &Configuration) -> Result<(), MemberError
     let (before, after) = (voters(&core.members.configuration), voters(changed));
     // A cluster of one member may grow: the second member can start only after the change.
     let begins = before.len() == 1 && after.len() == 2;
-    match have_quorum(&Voters::from(changed).voters) && (begins || have_quorum(&after)) {
-        true => Ok(()),
-        false => Err(MemberError::NotEnoughStarted),
-    }
+    have_quorum(&Voters::from(changed).voters) && (begins || have_quorum(&after))
 }
 
 /// Tells the coordinator which joining members have nearly all entries of this core's lanes.

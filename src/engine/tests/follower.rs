@@ -5,7 +5,7 @@ use raft::eraftpb::{Entry, MessageType};
 use super::image::build_damaged_image;
 use super::*;
 use crate::engine::message::Message;
-use crate::lane::{RaftMessage, StoredKind};
+use crate::lane::{ELECTION_TICKS, RaftMessage, StoredKind};
 use crate::order::{EpochRecord, Epochs};
 use crate::release::{Downgrade, Release};
 use crate::request::{MemberChange, MemberError};
@@ -471,16 +471,34 @@ fn a_learner_that_lacks_much_in_another_lane_is_not_promoted() {
         let message = transfer::Message::Behind { core: CoreId(1), members }.into();
         node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
         node.turn(0, Vec::new());
-        let Engine { core, coordinator, .. } = &mut node.engines[0];
-        let (id, mut fx) = (RequestId::of_member(7), Effects::default());
-        let members = &mut coordinator.as_mut().expect("on the core of lane 0").leading.members;
-        let origin = Origin { core: CoreId(0), id };
-        members.change(core, origin, MemberChange::Promote(3), &mut fx);
-        fx.answers.pop().and_then(|(_, answer)| answer.err())
+        refusal(&mut node, MemberChange::Promote(3)).1
     };
-    let refused = |error| Some(Error::Member(error));
-    assert_eq!(promote(&[3]), refused(MemberError::LearnerNotReady));
-    assert_eq!(promote(&[]), refused(MemberError::NotEnoughStarted), "the others do not answer");
+    assert_eq!(promote(&[3]), MemberError::LearnerNotReady);
+    assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "the others do not answer");
+}
+
+/// A leader that removes itself sends that request to its successor at once.
+#[test]
+fn a_new_leader_gives_the_others_time_to_answer_before_it_refuses_a_change() {
+    let (ticks, error) = refusal(&mut starting(None), MemberChange::Remove(LEADER));
+    assert_eq!((ticks, error), (ELECTION_TICKS + 1, MemberError::NotEnoughStarted));
+}
+
+/// Asks for a change as if this member had just begun to lead, and no other one answers. Returns after how many ticks it
+/// is refused, and why.
+fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
+    let Engine { core, coordinator, .. } = &mut node.engines[0];
+    let (id, mut fx) = (RequestId::of_member(7), Effects::default());
+    let members = &mut coordinator.as_mut().expect("on the core of lane 0").leading.members;
+    members.change(core, Origin { core: CoreId(0), id }, change, &mut fx);
+    for ticks in 0..100 {
+        if let Some((_, Err(Error::Member(error)))) = fx.answers.pop() {
+            return (ticks, error);
+        }
+        core.lanes[0].update_replicated(0);
+        members.proceed(core, &mut fx);
+    }
+    panic!("it is not refused");
 }
 
 #[test]
