@@ -418,6 +418,21 @@ impl Coordinator {
             }
         }
         self.checkpoint.tick(core, fx);
+        self.end_deadlock(core);
+    }
+
+    /// A checkpoint waits for a move, the move for a quorum, and the quorum for a member that needs the checkpoint. The range
+    /// map may be in the log already, so only the end of the epoch cancels the move.
+    fn end_deadlock(&self, core: &mut Core) {
+        let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
+        if self.checkpoint.awaits().is_some()
+            && self.moves.waits_for_quorum(core.now_ms)
+            && core.members.others().any(is_behind)
+        {
+            core.lanes[0].group.step_down();
+            core.lead_ends = Some("the others cannot go on without a new checkpoint");
+            core.wants_turn = true;
+        }
     }
 
     /// The member stops.

@@ -256,6 +256,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "self.ends.clock.grant(lease, ttl_s.min(1), left_s, core.now_ms);",
     },
     Mutant {
+        name: "a checkpoint that the quorum needs waits for a move",
+        rule: "R10",
+        file: "src/engine/coordinator.rs",
+        replace: "self.end_deadlock(core);",
+        with: "",
+    },
+    Mutant {
         name: "a follower's checkpoint is made before the watermark reaches the marked revision",
         rule: "R14",
         file: "src/engine/coordinator.rs",

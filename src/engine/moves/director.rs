@@ -11,6 +11,9 @@ use crate::route::balance::{Balancer, LaneLoad, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
+/// A quorum that works commits the range map of a move within this time.
+const QUORUM_MS: u64 = 1000;
+
 /// Decides which ranges move, and has the current move.
 pub struct RangeMoves {
     current: Option<MoveProgress>,
@@ -33,8 +36,8 @@ pub enum Balance {
 /// A planned or running move.
 struct MoveProgress {
     range_move: RangeMove,
-    /// Whether it has begun. Before that it waits for operations over all shards.
-    has_begun: bool,
+    /// When it began. Before that it waits for operations over all shards.
+    began_ms: Option<u64>,
     /// Whether the new range map is in effect. From then on the keys move, even if this member no
     /// longer leads.
     is_mapped: bool,
@@ -59,7 +62,13 @@ impl RangeMoves {
 
     /// Whether a range is being moved.
     pub fn is_moving(&self) -> bool {
-        self.current.as_ref().is_some_and(|current| current.has_begun)
+        self.current.as_ref().is_some_and(|current| current.began_ms.is_some())
+    }
+
+    /// Whether a move has waited for more than [`QUORUM_MS`] until its range map is committed.
+    pub fn waits_for_quorum(&self, now_ms: u64) -> bool {
+        let unmapped = self.current.as_ref().filter(|current| !current.is_mapped);
+        unmapped.and_then(|current| current.began_ms).is_some_and(|at| now_ms > at + QUORUM_MS)
     }
 
     /// Whether `op` is the current move.
@@ -101,16 +110,17 @@ impl RangeMoves {
         }
         let op = ClaimId { core: core.id, number: core.new_operation() };
         let range_move = RangeMove { op, range, from, to };
-        self.current = Some(MoveProgress { range_move, has_begun: false, is_mapped: false });
+        self.current = Some(MoveProgress { range_move, began_ms: None, is_mapped: false });
         true
     }
 
     /// Begins the planned move, if there is one: latches its range.
     pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Some(planned) = self.current.as_mut().filter(|planned| !planned.has_begun) else {
+        let Some(planned) = self.current.as_mut().filter(|planned| planned.began_ms.is_none())
+        else {
             return;
         };
-        planned.has_begun = true;
+        planned.began_ms = Some(core.now_ms);
         let RangeMove { op, range, from, to } = planned.range_move.clone();
         fx.notes.push(Note::Decision(Decision::Move { range: range.clone(), from, to }));
         let claim = Claim { ranges: vec![range], ..Claim::default() };

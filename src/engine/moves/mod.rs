@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Operations over all shards, checkpoints with frozen shards, and moves exclude each other; see
-//! [`Coordinator`](crate::engine::coordinator::Coordinator).
+//! [`Coordinator`](crate::engine::coordinator::Coordinator). A move is cancelled if its epoch ends before the new range
+//! map is in effect.
 
 pub mod director;
 pub mod steps;

@@ -56,7 +56,7 @@ impl World {
             self.finish_work()?;
         }
         if self.configuration.members.len() > 1 {
-            match self.random.below(11) {
+            match self.random.below(12) {
                 0 | 1 => self.damage_checkpoint()?,
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
@@ -64,6 +64,7 @@ impl World {
                 5 => self.hang_leaders_disks()?,
                 6 => self.lose_disk()?,
                 7..=9 => self.ask_members_alone()?,
+                10 => self.need_member_that_is_behind()?,
                 _ => self.hear_old_leader()?,
             }
             self.finish_work()?;

@@ -102,6 +102,31 @@ impl World {
         Ok(())
     }
 
+    /// A follower misses so much that it needs a checkpoint, perhaps a new one. It comes back when the other follower is lost,
+    /// while the leader begins any kind of work. None of that work may keep the checkpoint from being made: it cannot end
+    /// without a quorum.
+    pub(super) fn need_member_that_is_behind(&mut self) -> Result<(), End> {
+        let leader = self.leader().expect("there is a leader after all work");
+        let Some((behind, lost)) = self.two_followers(leader) else { return Ok(()) };
+        self.isolate(behind);
+        // More than the leader keeps for a member that is away, and less than makes a checkpoint due.
+        for _ in 0..self.members[leader].sizes.memory_bytes * 2 / 3 / 500 {
+            self.write_value_at(leader, vec![b'v'; 500].into())?;
+        }
+        (0..60).try_for_each(|_| self.work_for(100))?;
+        self.network.repair();
+        self.isolate(lost);
+        for _ in 0..self.random.below(30) {
+            self.move_a_range();
+            self.client_acts();
+        }
+        let has_all = |world: &World| {
+            let watermark = |at: usize| world.members[at].order.watermark();
+            world.leaders().any(|it| it != lost && watermark(behind) >= watermark(it))
+        };
+        self.work_until("a member that the quorum needs does not catch up", has_all)
+    }
+
     /// Lets some time pass.
     fn work_for(&mut self, ms: u64) -> Result<(), End> {
         for _ in 0..ms {
@@ -402,13 +427,21 @@ impl World {
     }
 
     fn any_put(&mut self) -> Request {
+        self.put_of(Bytes::new())
+    }
+
+    fn put_of(&mut self, value: Bytes) -> Request {
         let key = client::KEYS[self.random.index(client::KEYS.len())].into();
-        Request::Put(pb::PutRequest { key, ..Default::default() })
+        Request::Put(pb::PutRequest { key, value, ..Default::default() })
     }
 
     /// Writes a key with the help of this member, and waits for the answer.
     fn write_at(&mut self, member: usize) -> Result<(), End> {
-        let put = self.any_put();
+        self.write_value_at(member, Bytes::new())
+    }
+
+    fn write_value_at(&mut self, member: usize, value: Bytes) -> Result<(), End> {
+        let put = self.put_of(value);
         self.ask_core_of(member, 1, put);
         self.work_until("a write gets no answer", |world| world.clients[1].is_none())
     }
