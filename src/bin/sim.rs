@@ -6,6 +6,10 @@ use std::process::ExitCode;
 
 use cored::sim::{Broken, Outcome, Plan, run_all};
 
+/// As in the server. With the allocator of glibc, a run takes a fifth longer.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const USAGE: &str = "\
 usage: sim [flags]
   --members N    simulate a cluster that begins with N members (without: a single member)
