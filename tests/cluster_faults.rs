@@ -21,6 +21,7 @@ use common::cluster::{Cluster, Member, wait_until};
 use common::failing_disk::{Disk, Health};
 use common::history::{Action, History, Operation, Outcome, Version};
 use common::network::{Network, Way};
+use common::probe::Probe;
 use common::random::Random;
 use common::workload::{PUT, RANGE, Workload, get, put};
 use common::{PATIENCE, Process};
@@ -340,75 +341,90 @@ fn start_killed(cluster: &mut Cluster, disks: &mut [Option<Disk>], at: usize) {
     }
 }
 
-/// Causes one fault for some time, and repairs it.
-fn break_something(
-    cluster: &mut Cluster,
-    network: &Network,
-    disks: &mut [Option<Disk>],
-    random: &mut Random,
-) {
-    let count = cluster.members.len();
-    let at = random.index(count);
-    let other = (at + 1 + random.index(count - 1)) % count;
-    let way = [Way::Frozen, Way::Lost, Way::Closed][random.index(3)];
-    let lasts = Duration::from_millis(100 + random.index(3000) as u64);
-    match random.index(9) {
-        0 => {
-            println!("m{at} is separated, {way:?}, for {lasts:?}");
-            network.separate(&[at], way);
+/// What is wrong with a cluster.
+struct Faults {
+    network: Network,
+    disks: Vec<Option<Disk>>,
+    /// The network works between all other members.
+    cut_off: BTreeSet<usize>,
+    random: Random,
+}
+
+impl Faults {
+    /// Causes one fault for some time, and repairs it, unless it is one of the network. Returns what it was, if a majority
+    /// was healthy meanwhile.
+    fn cause(&mut self, cluster: &mut Cluster) -> Option<String> {
+        let Faults { network, disks, cut_off, random } = self;
+        let count = cluster.members.len();
+        let at = random.index(count);
+        let other = (at + 1 + random.index(count - 1)) % count;
+        let way = [Way::Frozen, Way::Lost, Way::Closed][random.index(3)];
+        let lasts = Duration::from_millis(100 + random.index(3000) as u64);
+        let last = |what: String| {
+            println!("{what}, for {lasts:?}");
             thread::sleep(lasts);
-        }
-        1 => {
-            println!("m{at} and m{other} are separated, {way:?}, for {lasts:?}");
-            network.separate(&[at, other], way);
-            thread::sleep(lasts);
-        }
-        2 => {
-            println!("from m{at} to m{other}: {way:?} for {lasts:?}");
-            network.set(at, other, way);
-            thread::sleep(lasts);
-        }
-        3 => {
-            let by = lasts / 30;
-            println!("m{at} is {by:?} away for {lasts:?}");
-            network.separate(&[at], Way::Slow(by));
-            thread::sleep(lasts);
-        }
-        4 => {
-            println!("m{at} is paused for {lasts:?}");
-            cluster.members[at].process.signal(libc::SIGSTOP);
-            thread::sleep(lasts);
-            cluster.members[at].process.signal(libc::SIGCONT);
-        }
-        5 => {
-            println!("m{at} is killed, and starts again");
-            cluster.members[at].process.kill();
-            start_killed(cluster, disks, at);
-        }
-        health @ (6 | 7) => {
-            let health = if health == 6 { Health::Hanging } else { Health::Slow };
-            if let Some(disk) = &disks[at] {
-                println!("the disk of m{at} is {health:?} for {lasts:?}");
-                disk.set(health);
-                thread::sleep(lasts);
-                disk.set(Health::Sound);
+            what
+        };
+        let mut sick = BTreeSet::from([at]);
+        let what = match random.index(10) {
+            0 => {
+                network.separate(&[at], way);
+                cut_off.insert(at);
+                last(format!("m{at} is separated, {way:?}"))
             }
-        }
-        _ => {
-            println!("m{at} and m{other} are killed, and start again after {lasts:?}");
-            cluster.members[at].process.kill();
-            cluster.members[other].process.kill();
-            thread::sleep(lasts);
-            start_killed(cluster, disks, at);
-            start_killed(cluster, disks, other);
-        }
+            1 => {
+                network.separate(&[at, other], way);
+                cut_off.extend([at, other]);
+                last(format!("m{at} and m{other} are separated, {way:?}"))
+            }
+            2 => {
+                network.set(at, other, way);
+                cut_off.insert(at);
+                last(format!("from m{at} to m{other}: {way:?}"))
+            }
+            3 => {
+                network.separate(&[at], Way::Slow(lasts / 30));
+                cut_off.insert(at);
+                last(format!("m{at} is {:?} away", lasts / 30))
+            }
+            4 => {
+                cluster.members[at].process.signal(libc::SIGSTOP);
+                let what = last(format!("m{at} is paused"));
+                cluster.members[at].process.signal(libc::SIGCONT);
+                what
+            }
+            5 => {
+                println!("m{at} is killed, and starts again");
+                cluster.members[at].process.kill();
+                start_killed(cluster, disks, at);
+                return None;
+            }
+            kind @ 6..=8 => {
+                let health = [Health::Hanging, Health::Slow, Health::Full][kind - 6];
+                let disk = disks[at].as_ref()?;
+                disk.set(health);
+                let what = last(format!("the disk of m{at} is {health:?}"));
+                disk.set(Health::Sound);
+                what
+            }
+            _ => {
+                sick.insert(other);
+                sick.iter().for_each(|at| cluster.members[*at].process.kill());
+                let what = last(format!("m{at} and m{other} are killed"));
+                sick.iter().for_each(|at| start_killed(cluster, disks, *at));
+                what
+            }
+        };
+        (sick.union(cut_off).count() <= (count - 1) / 2).then_some(what)
     }
-    if random.index(2) == 0 {
-        // Otherwise, the next fault comes on top of this one.
-        network.heal();
+
+    fn heal(&mut self) {
+        self.network.heal();
+        self.cut_off.clear();
     }
 }
 
+/// Also prints the longest pauses of writes while a majority was healthy. They depend on the machine, so they are not checked.
 #[test]
 fn random_faults() {
     let lasts = Duration::from_secs(common::count("CORED_FAULT_SECONDS", 5) as u64);
@@ -417,28 +433,42 @@ fn random_faults() {
     // The others use io_uring, if the machine allows it.
     let can_fail = |at: usize| at.is_multiple_of(2);
     let count = cluster.members.len();
-    let mut disks: Vec<Option<Disk>> =
-        (0..count).map(|at| can_fail(at).then(|| with_a_disk(&mut cluster, at))).collect();
+    let disks = (0..count).map(|at| can_fail(at).then(|| with_a_disk(&mut cluster, at))).collect();
     let time = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970");
     let seed = common::count("CORED_FAULT_SEED", time.as_secs() as usize);
     println!("CORED_FAULT_SEED={seed}");
-    let mut random = Random::new(seed as u64);
+    let random = Random::new(seed as u64);
+    let mut faults = Faults { network, disks, cut_off: BTreeSet::new(), random };
+    let (probe, mut pauses) = (Probe::start(cluster.ports()), Vec::new());
     let began = Instant::now();
     while began.elapsed() < lasts {
         // The history is checked once a minute.
         let work = Workload::start(cluster.ports(), 3 * SOON);
         let part = Instant::now();
         while began.elapsed() < lasts && part.elapsed() < Duration::from_secs(60) {
-            break_something(&mut cluster, &network, &mut disks, &mut random);
-            if random.index(3) == 0 {
-                network.heal();
-                work.wait_for(100);
+            probe.take_longest_pause();
+            if let Some(what) = faults.cause(&mut cluster) {
+                let pause = probe.take_longest_pause();
+                println!("  the longest pause was {pause:.2?}");
+                pauses.push((pause, what));
+            }
+            // In a third of the cases, the next fault comes on top of this one.
+            match faults.random.index(3) {
+                0 => {}
+                1 => faults.heal(),
+                _ => {
+                    faults.heal();
+                    work.wait_for(100);
+                }
             }
         }
-        network.heal();
+        faults.heal();
         work.wait_for(100);
         work.end(&cluster);
     }
+    pauses.sort_unstable();
+    println!("the longest pauses of {} faults that left a majority healthy:", pauses.len());
+    pauses.iter().rev().take(5).for_each(|(pause, what)| println!("{pause:.2?}: {what}"));
 }
 
 /// The check finds what is wrong in a history.

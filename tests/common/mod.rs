@@ -19,6 +19,7 @@ pub mod grpc;
 pub mod history;
 pub mod http;
 pub mod network;
+pub mod probe;
 #[path = "../../src/sim/random.rs"]
 pub mod random;
 pub mod refuse;
@@ -47,6 +48,15 @@ pub const READY: &str = "ready to serve client requests";
 /// The path of the server's binary.
 pub fn binary() -> PathBuf {
     std::env::var_os("CORED_TEST_BINARY").map_or(env!("CARGO_BIN_EXE_cored").into(), PathBuf::from)
+}
+
+/// Says that this test cannot run here, because it `needs` something. Not by `println!`, which is shown only for failures.
+pub fn left_out(needs: &str) {
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
+    let _ = std::io::Write::write_fmt(
+        &mut std::io::stderr(),
+        format_args!("left out: {test} needs {needs}\n"),
+    );
 }
 
 /// Whether the tests run against another server than cored.

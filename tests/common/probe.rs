@@ -1,0 +1,63 @@
+//! Measures for how long a cluster accepts no writes. The clients of a workload cannot tell: all of them may wait for the
+//! one member that does not answer.
+
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cored_proto::etcdserverpb as pb;
+
+use super::client::Client;
+use super::workload::{PUT, put};
+
+/// The time between two writes to a member. None waits for the one before.
+const EVERY: Duration = Duration::from_millis(100);
+
+/// How long a write may take.
+const WITHIN: Duration = Duration::from_secs(3);
+
+/// Writes to all members until it is dropped.
+pub struct Probe(Arc<Mutex<Pauses>>);
+
+struct Pauses {
+    /// When the current pause began.
+    since: Instant,
+    longest: Duration,
+}
+
+impl Pauses {
+    fn end_current(&mut self) {
+        self.longest = self.longest.max(self.since.elapsed());
+        self.since = Instant::now();
+    }
+}
+
+impl Probe {
+    pub fn start(ports: Vec<u16>) -> Probe {
+        let pauses = Pauses { since: Instant::now(), longest: Duration::ZERO };
+        let pauses = Arc::new(Mutex::new(pauses));
+        let weak = Arc::downgrade(&pauses);
+        thread::spawn(move || {
+            for &port in ports.iter().cycle().take_while(|_| weak.strong_count() > 0) {
+                let weak = weak.clone();
+                thread::spawn(move || {
+                    let mut client = Client::of(port, WITHIN);
+                    if client.call::<pb::PutResponse>(PUT, &put("probe", "")).is_ok()
+                        && let Some(pauses) = weak.upgrade()
+                    {
+                        pauses.lock().unwrap().end_current();
+                    }
+                });
+                thread::sleep(EVERY / ports.len() as u32);
+            }
+        });
+        Probe(pauses)
+    }
+
+    /// The longest time without an acknowledged write since the last call.
+    pub fn take_longest_pause(&self) -> Duration {
+        let mut pauses = self.0.lock().unwrap();
+        pauses.end_current();
+        std::mem::take(&mut pauses.longest)
+    }
+}
