@@ -170,6 +170,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         cores: u16::try_from(cores).expect("at most the CPUs"),
         lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
         checkpoint_wal_bytes,
+        logs_scale: !values.is_set("checkpoint-wal-bytes"),
         io: match values.text("io") {
             "uring" => Io::Uring,
             "threads" => Io::Threads,

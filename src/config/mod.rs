@@ -123,6 +123,8 @@ pub struct Config {
     pub lanes: Option<u16>,
     /// `--checkpoint-wal-bytes`.
     pub checkpoint_wal_bytes: u64,
+    /// That flag is not given, so the logs of a large store may be larger.
+    pub logs_scale: bool,
     /// `--io`.
     pub io: Io,
     /// `--spin`: an idle core polls for work for this time before it sleeps.

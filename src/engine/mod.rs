@@ -158,7 +158,7 @@ impl Engine {
             let compaction = Compaction::new(setup.cores, setup.auto_compaction);
             let due =
                 Growth { log_bytes: setup.checkpoint_bytes, memory_bytes: setup.memory_bytes_max };
-            let checkpoint = Checkpointing::new(base, has_void, due);
+            let checkpoint = Checkpointing::new(base, has_void, due, setup.logs_scale);
             let leases = Leases::new(are_keys_known);
             let member_id = setup.hub.member_id;
             Box::new(Coordinator::new(&core, member_id, compaction, leases, checkpoint))

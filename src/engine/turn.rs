@@ -46,9 +46,11 @@ pub struct Setup {
     pub base: Option<Arc<Base>>,
     /// Size of the logs that have records above this checkpoint, padding included.
     pub log_bytes: u64,
-    /// The next checkpoint is due when the logs have grown by this many bytes, or by half the size of
-    /// the last checkpoint, whichever is more.
+    /// The next checkpoint is due when the logs have grown by this many bytes.
     pub checkpoint_bytes: u64,
+    /// Whether that is raised to half the size of the last checkpoint, so that a large one is not written again for every
+    /// small log.
+    pub logs_scale: bool,
     /// It is also due when the versions that were written since the last one need this much memory.
     pub memory_bytes_max: u64,
     /// When a range moves, about this many bytes are sent at a time.

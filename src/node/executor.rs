@@ -264,6 +264,7 @@ fn engine(
         base,
         log_bytes: shared.log_bytes,
         checkpoint_bytes: shared.config.checkpoint_wal_bytes,
+        logs_scale: shared.config.logs_scale,
         memory_bytes_max: shared.memory_bytes / VERSIONS_SHARE,
         piece_bytes: PIECE_BYTES,
         raft_tick_ms: u64::try_from(shared.config.election.as_millis() / 10).expect("at most 50 s"),

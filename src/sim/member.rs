@@ -261,6 +261,7 @@ impl Member {
                 base: base.clone(),
                 log_bytes: recovery.bytes,
                 checkpoint_bytes: self.sizes.log_bytes,
+                logs_scale: true,
                 memory_bytes_max: self.sizes.memory_bytes,
                 piece_bytes: PIECE_BYTES,
                 raft_tick_ms: 100,

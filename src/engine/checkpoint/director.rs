@@ -52,6 +52,8 @@ const MOVED_BYTES_MAX: u64 = 512 << 20;
 pub struct Checkpointing {
     /// See `Setup::checkpoint_bytes` and `Setup::memory_bytes_max`.
     pub due: Growth,
+    /// See `Setup::logs_scale`.
+    pub logs_scale: bool,
     stage: Stage,
     /// Clients that wait for the current checkpoint.
     waiting: Vec<Origin>,
@@ -104,8 +106,13 @@ enum Stage {
 impl Checkpointing {
     /// Begins with the newest checkpoint, if there is one. `wanted` tells whether another one
     /// should be made early.
-    pub fn new(base: Option<Arc<Base>>, wanted: bool, due: Growth) -> Checkpointing {
-        Checkpointing { base, wanted, due, ..Checkpointing::default() }
+    pub fn new(
+        base: Option<Arc<Base>>,
+        wanted: bool,
+        due: Growth,
+        logs_scale: bool,
+    ) -> Checkpointing {
+        Checkpointing { base, wanted, due, logs_scale, ..Checkpointing::default() }
     }
 
     /// Whether no range may begin to move, because layers are frozen.
@@ -456,10 +463,9 @@ impl Checkpointing {
         }
     }
 
-    /// The next checkpoint is due when the logs have grown by this. A large checkpoint is not written
-    /// again for every small log.
+    /// The next checkpoint is due when the logs have grown by this.
     fn due_log_bytes(&self) -> u64 {
-        self.due.log_bytes.max(self.base_bytes() / 2)
+        self.due.log_bytes.max(if self.logs_scale { self.base_bytes() / 2 } else { 0 })
     }
 
     /// Sets the limit for writes (see [`backpressure`](crate::engine::requests::backpressure)).

@@ -97,6 +97,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 base: None,
                 log_bytes: 0,
                 checkpoint_bytes: u64::MAX,
+                logs_scale: true,
                 memory_bytes_max: u64::MAX,
                 piece_bytes: usize::MAX,
                 raft_tick_ms: 100,
