@@ -71,6 +71,7 @@ fn a_member_that_sends_nonsense_ends_no_other() {
 #[test]
 fn clients_that_write_without_a_pause_need_no_more_memory_than_promised() {
     no_violation(Plan::load(1), 4);
+    no_violation(Plan::load(3), 1);
 }
 
 /// Runs `seeds` seeds, or `COREDSIM_TIMES` times as many.

@@ -61,6 +61,7 @@ impl World {
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
                 3 | 4 => self.fill_disks()?,
+                5 if self.random.one_in(3) => self.slow_down_disks()?,
                 5 => self.hang_leaders_disks()?,
                 6 => self.lose_disk()?,
                 7..=9 => self.ask_members_alone()?,
