@@ -1,7 +1,7 @@
 //! The coordinator: the parts of all subjects that only the core of lane 0 has. This file connects them.
 //!
-//! Operations over all shards, range moves, and checkpoints with
-//! frozen shards exclude each other: what must wait begins when the other one has ended.
+//! A range move excludes operations over all shards, and checkpoints with frozen shards. What must wait begins when the
+//! other one has ended.
 
 use std::sync::Arc;
 
@@ -353,7 +353,7 @@ impl Coordinator {
     pub(super) fn move_ended(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         self.moves.arrived(core, op, fx);
         // A checkpoint may have waited for that, too.
-        core.wants_turn = true;
+        core.want_turn();
         self.begin_waiting_operations(core, fx);
     }
 
@@ -418,20 +418,18 @@ impl Coordinator {
             }
         }
         self.checkpoint.tick(core, fx);
-        self.end_deadlock(core);
+        self.end_deadlock(core, fx);
     }
 
     /// A checkpoint waits for a move, the move for a quorum, and the quorum for a member that needs the checkpoint. The range
     /// map may be in the log already, so only the end of the epoch cancels the move.
-    fn end_deadlock(&self, core: &mut Core) {
+    fn end_deadlock(&self, core: &mut Core, fx: &mut Effects) {
         let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
         if self.checkpoint.awaits().is_some()
             && self.moves.waits_for_quorum(core.now_ms)
             && core.members.others().any(is_behind)
         {
-            core.lanes[0].group.step_down();
-            core.lead_ends = Some("the others cannot go on without a new checkpoint");
-            core.wants_turn = true;
+            core.give_up_lead(None, "the others cannot go on without a new checkpoint", fx);
         }
     }
 

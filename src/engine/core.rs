@@ -12,6 +12,7 @@ use crate::engine::lanes::proposals::TrackedRecord;
 use crate::engine::lanes::state::LaneState;
 use crate::engine::members::membership::Membership;
 use crate::engine::message::{CoreMessage, Message, Origin};
+use crate::engine::peer_message::PeerMessage;
 use crate::engine::turn::Effects;
 use crate::keys::{CoreId, LaneId, Revision};
 use crate::order::Order;
@@ -91,8 +92,7 @@ pub(super) struct Core {
     pub(super) is_stopping: bool,
     /// Why this member has just given the lead up, or no longer follows the leader. For the log.
     pub(super) lead_ends: Option<&'static str>,
-    /// Whether the next turn begins at once.
-    pub(super) wants_turn: bool,
+    wants_turn: bool,
     /// The watermark at the beginning of this turn. Watchers get the events up to it (R11).
     pub(super) turn_watermark: Revision,
 }
@@ -145,6 +145,42 @@ impl Core {
         let known = self.control.known_members(&self.members.configuration);
         let known = known.members.iter().find(|known| known.id == member);
         known.map_or_else(|| Named { id: member, name: String::new() }, Named::of)
+    }
+
+    /// Loads the watermark for a new turn.
+    pub(super) fn begin_turn(&mut self) {
+        self.turn_watermark = self.order.watermark();
+        self.wants_turn = false;
+    }
+
+    /// There is work left, so the next turn begins at once, even without an input.
+    pub(super) fn want_turn(&mut self) {
+        self.wants_turn = true;
+    }
+
+    pub(super) fn want_turn_if(&mut self, has_work: bool) {
+        self.wants_turn |= has_work;
+    }
+
+    pub(super) fn wants_turn(&self) -> bool {
+        self.wants_turn
+    }
+
+    /// On the coordinator: steps down in lane 0, which ends the epoch (R6). A `successor` stands for election at once. The
+    /// `reason` is for the log.
+    pub(super) fn give_up_lead(
+        &mut self,
+        successor: Option<u64>,
+        reason: &'static str,
+        fx: &mut Effects,
+    ) {
+        let group = &mut self.lanes[0].group;
+        match successor {
+            Some(to) => fx.peers.push((to, PeerMessage::Raft(LaneId(0), group.hand_to(to)))),
+            None => group.step_down(),
+        }
+        self.lead_ends = Some(reason);
+        self.want_turn();
     }
 
     /// On the coordinator of the leader: whether a member has nearly all entries of all lanes.

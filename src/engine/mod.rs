@@ -193,9 +193,8 @@ impl Engine {
     /// messages of other cores, and then pass all of them to this turn. So this core has all events
     /// up to that watermark (R11).
     pub fn begin(&mut self) {
-        self.core.turn_watermark = self.core.order.watermark();
+        self.core.begin_turn();
         self.follower.begin_turn();
-        self.core.wants_turn = false;
     }
 
     /// Processes one input.
@@ -286,14 +285,14 @@ impl Engine {
         // have reached it already. Reads of keys that have just arrived here may wait, too.
         let is_settled = self.update_awaited() && self.requests.is_empty();
         if !is_settled || self.has_batch() {
-            self.core.wants_turn = true;
+            self.core.want_turn();
         }
     }
 
     /// Whether the next turn should begin at once, even without an input.
     #[must_use]
     pub fn wants_turn(&self) -> bool {
-        self.core.wants_turn
+        self.core.wants_turn()
     }
 
     /// Number of answers on this core that wait for the watermark.
@@ -408,11 +407,11 @@ impl Engine {
 
     /// Proposes the batches of all lanes, and does what their groups ask for.
     fn drain_lanes(&mut self, fx: &mut Effects) {
-        for at in 0..self.core.lanes.len() {
-            self.core.lanes[at].propose();
-            while let Some(progress) = self.log.drain(&mut self.core, at, fx) {
+        for lane_index in 0..self.core.lanes.len() {
+            self.core.lanes[lane_index].propose();
+            while let Some(progress) = self.log.drain(&mut self.core, lane_index, fx) {
                 let has_more = progress.has_more;
-                self.lane_progressed(at, progress, fx);
+                self.lane_progressed(lane_index, progress, fx);
                 if !has_more {
                     break;
                 }

@@ -169,7 +169,7 @@ impl Engine {
                 if let Err(contradiction) = core.lane(lane).group.step(message) {
                     fx.contradiction = Some(contradiction);
                 }
-                core.wants_turn = true;
+                core.want_turn();
             }
             PeerMessage::AskEntries { lane, term, commit, last } => {
                 fx.peers.push((
@@ -180,7 +180,7 @@ impl Engine {
             PeerMessage::SendEntries { lane, term, previous, entries, last } => {
                 let LaneState { election, group, .. } = core.lane(lane);
                 election.receive_entries(group, (from, term), previous, entries, last);
-                core.wants_turn = true;
+                core.want_turn();
             }
             PeerMessage::NeedsCheckpoint { lane, kept } => {
                 checkpoint::steps::check_need(core, from, lane, kept, fx);

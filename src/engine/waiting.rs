@@ -147,9 +147,9 @@ impl Engine {
         let watermark = core.order.watermark();
         if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark) {
             // The hub gets only the watermark of the beginning of a turn, so it needs another turn.
-            core.wants_turn = true;
+            core.want_turn();
         }
-        core.wants_turn |= frontier.is_some_and(|revision| revision <= watermark);
+        core.want_turn_if(frontier.is_some_and(|revision| revision <= watermark));
         here.is_none_or(|revision| revision > watermark) || self.is_between_epochs()
     }
 

@@ -259,7 +259,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a checkpoint that the quorum needs waits for a move",
         rule: "R10",
         file: "src/engine/coordinator.rs",
-        replace: "self.end_deadlock(core);",
+        replace: "self.end_deadlock(core, fx);",
         with: "",
     },
     Mutant {

@@ -359,7 +359,7 @@ impl Checkpointing {
         fx: &mut Effects,
     ) {
         let Some(pin) = core.order.pins().pin(watermark) else {
-            core.wants_turn = true;
+            core.want_turn();
             return;
         };
         // The checkpoint keeps what long reads still need. Reads that begin later cannot need more.

@@ -1,5 +1,9 @@
 //! Makes checkpoints (see "Checkpoints" in `docs/storage.md`).
 //!
+//! One begins in [`director`] (see the callers of `decide`): when logs or memory have grown, half of the last one is
+//! garbage, the logs have void records, the disk is full, a client or another member asks for it, a large range is to
+//! move, the cluster goes back to an older release, or the member stops.
+//!
 //! ```text
 //! core 0   Mark ─▶ all cores        each reports the cuts of its lanes, and `reach` ≥ all revisions up to them
 //! core 0   waits until W ≥ reach    this W is R, the revision of the checkpoint
@@ -9,7 +13,8 @@
 //! ```
 //!
 //! An epoch that ends before `Freeze` repeats `Mark`. A range that is being moved delays `Freeze`. A failed build is
-//! repeated after some seconds. A member that stops gives up after five.
+//! repeated after some seconds. A member that stops waits for it for at most five seconds, and only if it still leads and
+//! the store is small. After the checkpoint of another member was copied, all builds fail until the restart.
 //!
 //! **Why the cuts are correct.** The cut of a lane is an entry such that all records up to it were
 //! committed and installed in all shards when it was marked. So their revisions are at most

@@ -18,7 +18,7 @@ impl ConfirmationRounds {
     /// A core needs a confirmation for its requests up to number `upto`.
     pub fn ask(&mut self, core: &mut Core, from: CoreId, upto: u64) {
         self.waiting.push((from, upto));
-        core.wants_turn = true;
+        core.want_turn();
     }
 
     /// Begins the next round, if a core waits for one and none is running.
@@ -36,7 +36,7 @@ impl ConfirmationRounds {
             for (to, upto) in std::mem::take(&mut self.running) {
                 core.send(to, Message::Confirmed { upto }, fx);
             }
-            core.wants_turn = true;
+            core.want_turn();
         }
     }
 }

@@ -86,7 +86,7 @@ impl Engine {
             Control::Compact(at) => {
                 core.lanes.iter_mut().for_each(|state| state.shard.compact(at));
                 self.garbage.is_due = true;
-                core.wants_turn = true;
+                core.want_turn();
             }
             Control::Alarm { .. } | Control::Auth(_) => {}
             Control::Version(version) => {

@@ -54,6 +54,6 @@ impl GarbageCollection {
         if !self.is_due {
             core.send(CoreId(0), Message::Collected { upto: wanted }, fx);
         }
-        core.wants_turn |= self.is_due;
+        core.want_turn_if(self.is_due);
     }
 }

@@ -8,7 +8,10 @@
 //! Keys     latch the keys of the others, ask for them again, and log their deletion in one entry
 //! ```
 //!
-//! All keys of a lease are deleted in one revision, which belongs to this lease alone. The end of a
+//! A lease gets here by `take_expired`, which each turn calls, or by `revoke`. None expires during the alarm `CORRUPT`, or
+//! while the cluster follows another one.
+//!
+//! Unless they are very many, all keys of a lease are deleted in one revision, which belongs to this lease alone. The end of a
 //! lease without keys takes no revision. A client can end a lease only if it may write all its keys,
 //! which is checked when the keys are known.
 //!
@@ -391,7 +394,7 @@ impl LeaseEnds {
             ending.claims.release(core, fx);
         }
         self.is_under_way = false;
-        core.wants_turn = true;
+        core.want_turn();
         OperationProgress::Ended
     }
 

@@ -6,7 +6,7 @@ use super::Message;
 use crate::engine::lanes::proposals::TrackedRecord;
 use crate::engine::members::changes::add_marks;
 use crate::engine::transfer::tie_breaker;
-use crate::engine::{Core, Effects, EpochRole, Frontier, PeerMessage, Then};
+use crate::engine::{Core, Effects, EpochRole, Frontier, Then};
 use crate::keys::{LaneId, Revision};
 use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs};
@@ -48,8 +48,7 @@ impl EpochStart {
         }
         if core.is_stopping && !core.members.is_alone {
             // Another member that stops has transferred lane 0 to this one, which stops, too.
-            core.lead_ends = Some("it stops");
-            return group.step_down();
+            return core.give_up_lead(None, "it stops", fx);
         }
         let term = group.term();
         if self.term != term {
@@ -63,14 +62,13 @@ impl EpochStart {
         if core.now_ms >= self.since_ms + SERVES_WITHIN_MS && self.record.is_none() {
             // Another voter may have entries that this one cannot get.
             self.since_ms = core.now_ms;
-            let group = &mut core.lanes[0].group;
+            let group = &core.lanes[0].group;
             let others = group.followers().filter(|(member, _)| core.members.is_voter(*member));
             let next =
                 others.max_by_key(|(member, matched)| (*matched, tie_breaker(*member, term)));
             if let Some((member, _)) = next {
-                let message = group.hand_to(member);
-                core.lead_ends = Some("it could not take over all logs within 5 s");
-                return fx.peers.push((member, PeerMessage::Raft(LaneId(0), message)));
+                let reason = "it could not take over all logs within 5 s";
+                return core.give_up_lead(Some(member), reason, fx);
             }
         }
         // Before this entry is committed, the newest configuration may be unknown here (R4).

@@ -98,7 +98,7 @@ impl Follower {
                     epochs_in(&piece).for_each(|epoch| self.merge.learn(epoch));
                 }
                 self.merge.push(lane, piece);
-                core.wants_turn = true;
+                core.want_turn();
             }
             // This core installed them before the epoch began.
             EpochRole::Leading(_) => {}
@@ -124,7 +124,7 @@ impl Follower {
             self.frontiers.pop_back();
         }
         self.frontiers.push_back(next);
-        core.wants_turn = true;
+        core.want_turn();
     }
 
     /// Installs the next records that the frontiers allow. Returns whether it did; then control
@@ -158,7 +158,7 @@ impl Follower {
         }
         let (before, upto) = (self.merge.at(), self.upto.max(self.merge.at()));
         let done = self.install_upto(core, upto, INSTALL_BYTES);
-        core.wants_turn |= !done || upto > before;
+        core.want_turn_if(!done || upto > before);
         true
     }
 
@@ -254,7 +254,7 @@ impl Follower {
         self.merge = Merge::new(at, cuts, epochs);
         core.role = EpochRole::Following;
         self.upto = at;
-        core.wants_turn = true;
+        core.want_turn();
         for place in 0..core.lanes.len() {
             let state = &core.lanes[place];
             let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
@@ -275,14 +275,19 @@ impl Follower {
 }
 
 /// Sends entries that a lane of this core has committed to all cores, if the member follows.
-pub fn send_committed(core: &mut Core, at: usize, entries: Vec<Committed>, fx: &mut Effects) {
-    let (lane, term) = (core.lanes[at].lane(), core.lanes[at].group.term());
+pub fn send_committed(
+    core: &mut Core,
+    lane_index: usize,
+    entries: Vec<Committed>,
+    fx: &mut Effects,
+) {
+    let (lane, term) = (core.lanes[lane_index].lane(), core.lanes[lane_index].group.term());
     if core.role == EpochRole::Following {
         let piece = Arc::new(entries);
         send_piece(core, lane, &piece, fx);
-        report_opened(core, at, term, &piece, fx);
+        report_opened(core, lane_index, term, &piece, fx);
     } else {
-        report_opened(core, at, term, &entries, fx);
+        report_opened(core, lane_index, term, &entries, fx);
     }
 }
 
@@ -291,8 +296,14 @@ fn send_piece(core: &mut Core, lane: LaneId, piece: &CommittedEntries, fx: &mut 
 }
 
 /// Tells core 0 when a lane that this member leads has committed the first entry of its term.
-fn report_opened(core: &mut Core, at: usize, term: u64, entries: &[Committed], fx: &mut Effects) {
-    let state = &mut core.lanes[at];
+fn report_opened(
+    core: &mut Core,
+    lane_index: usize,
+    term: u64,
+    entries: &[Committed],
+    fx: &mut Effects,
+) {
+    let state = &mut core.lanes[lane_index];
     if !state.group.is_leader() || state.opened.term == term {
         return;
     }

@@ -42,7 +42,7 @@ impl LeaderReplacement {
         let wait_ms = STAND_MS * ((1 << before.min(8)) - 1);
         if core.now_ms >= since_ms + wait_ms && !group.is_candidate() {
             group.campaign();
-            core.wants_turn = true;
+            core.want_turn();
         }
     }
 }

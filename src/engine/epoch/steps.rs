@@ -36,15 +36,17 @@ impl Engine {
         for state in core.lanes.iter_mut().filter(|state| state.lane() != LaneId(0)) {
             state.election.begin(&mut state.group, term);
         }
-        core.wants_turn = true;
+        core.want_turn();
     }
 
     /// Continues with the lanes that are not won yet.
     pub(in crate::engine) fn take_lanes(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
+        let mut has_more = false;
         for LaneState { election, group, .. } in &mut core.lanes {
-            core.wants_turn |= election.proceed(group, &core.members, core.now_ms, fx);
+            has_more |= election.proceed(group, &core.members, core.now_ms, fx);
         }
+        core.want_turn_if(has_more);
     }
 
     /// Begins to serve the newest of `epochs`.
@@ -56,7 +58,7 @@ impl Engine {
         self.follower.end(core, cut, epochs.clone());
         self.requests.leave();
         self.reads.leave();
-        core.wants_turn = true;
+        core.want_turn();
         core.role = EpochRole::Leading(epoch);
         core.lanes.iter_mut().for_each(|state| state.proposals.begin());
         if let Some(coordinator) = &mut self.coordinator {
@@ -111,7 +113,7 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.epoch_start.give_up(epoch);
         }
-        core.wants_turn = true;
+        core.want_turn();
         if core.role == EpochRole::Leading(epoch) {
             core.answers.fail(fx);
             self.requests.leave();

@@ -185,7 +185,7 @@ impl Forwarding {
             (AnsweredBy::ThisConfirmed, Some(_)) => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);
-                core.wants_turn = true;
+                core.want_turn();
             }
             (AnsweredBy::Leader, Some(leader)) => {
                 waiting.stage = RequestStage::Sent(leader);
@@ -269,7 +269,7 @@ impl Forwarding {
                     self.unconfirmed.extend(reads);
                 }
             }
-            core.wants_turn = true;
+            core.want_turn();
             return None;
         }
         let answer = self.digests.receive(id, answer, fx)?;
@@ -289,7 +289,7 @@ impl Forwarding {
             Ok(answer) if answer.revision > watermark => {
                 waiting.stage = RequestStage::Reads;
                 core.waiting.push(answer.revision, Then::Forwarded(id, Ok(answer)));
-                core.wants_turn = true;
+                core.want_turn();
             }
             answer => core.answers.answer_as_follower(id, answer, fx),
         }

@@ -79,8 +79,8 @@ impl LogWriter {
         self.comparison.persisted(turn, core.now_ms);
         while let Some(durable) = self.unpersisted.pop_front_if(|oldest| oldest.turn <= turn) {
             self.waiting_bytes -= durable.entry_bytes;
-            for (at, ready) in durable.readies {
-                core.lanes[at].group.persisted(ready);
+            for (lane_index, ready) in durable.readies {
+                core.lanes[lane_index].group.persisted(ready);
             }
             fx.peers.extend(durable.messages);
         }
@@ -137,7 +137,7 @@ impl LogWriter {
                 self.log_commits(core, fx);
             }
             // The drive loop asks in the next turn whether this core may end.
-            core.wants_turn = true;
+            core.want_turn();
         }
     }
 
@@ -167,8 +167,13 @@ impl LogWriter {
     }
 
     /// Does what the group of one lane asks for now.
-    pub fn drain(&mut self, core: &mut Core, at: usize, fx: &mut Effects) -> Option<LaneProgress> {
-        let group = &mut core.lanes[at].group;
+    pub fn drain(
+        &mut self,
+        core: &mut Core,
+        lane_index: usize,
+        fx: &mut Effects,
+    ) -> Option<LaneProgress> {
+        let group = &mut core.lanes[lane_index].group;
         let lane = group.lane();
         let mut out = Output::default();
         group.drain(&mut out);
@@ -190,14 +195,14 @@ impl LogWriter {
             if let Some(last) = out.stored.last() {
                 self.number_turn(core.now_ms, fx);
                 if let Some(index) = last.entry_index().filter(|_| group.is_leader()) {
-                    self.comparison.logged(at, index, self.turn, core.now_ms);
+                    self.comparison.logged(lane_index, index, self.turn, core.now_ms);
                 }
             }
             let newest = self.unpersisted.back_mut().expect("not empty, or just added to");
             let entry_bytes: usize = out.stored.iter().map(|stored| stored.body.len()).sum();
             newest.entry_bytes += entry_bytes;
             self.waiting_bytes += entry_bytes;
-            newest.readies.push((at, ready));
+            newest.readies.push((lane_index, ready));
             newest.messages.extend(messages);
         }
         fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));

@@ -19,7 +19,7 @@ impl Engine {
     /// A lane of this core has committed entries, or a quorum has confirmed that this member leads.
     pub(in crate::engine) fn lane_progressed(
         &mut self,
-        at: usize,
+        lane_index: usize,
         done: LaneProgress,
         fx: &mut Effects,
     ) {
@@ -28,9 +28,9 @@ impl Engine {
         }
         let Some(last) = done.committed.last() else { return };
         let core = &mut self.core;
-        let (lane, index) = (core.lanes[at].lane(), last.index);
-        let items = core.lanes[at].proposals.commit(index);
-        core.lanes[at].group.applied(index);
+        let (lane, index) = (core.lanes[lane_index].lane(), last.index);
+        let items = core.lanes[lane_index].proposals.commit(index);
+        core.lanes[lane_index].group.applied(index);
         core.order.set_committed(lane, index);
         let mut is_configured = !core.leads() && lane == LaneId(0);
         for (index, item) in items {
@@ -56,7 +56,7 @@ impl Engine {
             members::changes::send_configuration(&mut self.core, configuration, fx);
         }
         if !self.core.leads() {
-            epoch::follower::send_committed(&mut self.core, at, done.committed, fx);
+            epoch::follower::send_committed(&mut self.core, lane_index, done.committed, fx);
         }
     }
 }

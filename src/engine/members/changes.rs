@@ -89,7 +89,7 @@ impl MemberChanges {
             // makes the change. If another member has forwarded the request, that member sends it
             // to the next leader.
             core.order.leader().hand_to(None);
-            core.wants_turn = true;
+            core.want_turn();
             return core.respond(origin, Err(Error::NoLeader), fx);
         }
         let promoted = match change {

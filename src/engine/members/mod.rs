@@ -71,7 +71,7 @@ impl Engine {
         core.members = Membership::new(core.members.id, configuration);
         let voters = &core.members.voters;
         core.lanes.iter_mut().for_each(|state| state.group.configure(voters));
-        core.wants_turn = true;
+        core.want_turn();
         before.for_each(|member| self.log.tell_if_removed(core, member, fx));
         changes::tell_members(core, fx);
         if !core.members.has_vote() {

@@ -9,7 +9,7 @@
 //! core 0      Release ─▶ old owner    the requests that have waited go to the new owner
 //! ```
 //!
-//! Operations over all shards, checkpoints with frozen shards, and moves exclude each other; see
+//! A move excludes operations over all shards, and checkpoints with frozen shards; see
 //! [`Coordinator`](crate::engine::coordinator::Coordinator). A move is cancelled if its epoch ends before the new range
 //! map is in effect.
 

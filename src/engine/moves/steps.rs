@@ -20,7 +20,7 @@ impl Core {
         if let Some(range_move) = range_move {
             if self.core_of(range_move.from) == self.id {
                 self.lane(range_move.from).moving = Some(MoveRole::Sending(range_move.clone()));
-                self.wants_turn = true;
+                self.want_turn();
             }
             if self.core_of(range_move.to) == self.id {
                 let state = self.lane(range_move.to);
@@ -47,15 +47,15 @@ impl Core {
 
     /// Sends the next piece, of about `piece_bytes`, of each range that moves away from this core.
     pub fn send_pieces(&mut self, piece_bytes: usize, fx: &mut Effects) {
-        for at in 0..self.lanes.len() {
-            let state = &mut self.lanes[at];
+        for lane_index in 0..self.lanes.len() {
+            let state = &mut self.lanes[lane_index];
             let Some(MoveRole::Sending(range_move)) = &state.moving else { continue };
             let range_move = range_move.clone();
             let (moving, last) = state.shard.export(&range_move.range, piece_bytes);
             if last {
                 state.moving = None;
             } else {
-                self.wants_turn = true;
+                self.want_turn();
             }
             let to = self.core_of(range_move.to);
             self.send(to, Message::Piece { range_move, moving, last }, fx);

@@ -140,11 +140,11 @@ impl CrossShardTransactions {
         let CrossShardTransaction { claims, origin, request, reads, .. } = running;
         let (origin, is_delete) = (*origin, matches!(request, Request::DeleteRange(_)));
         let lane = claims.lowest_lane();
-        let at = core.lane_index(lane);
+        let lane_index = core.lane_index(lane);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish();
         let seen = state.highest.max(state.current);
         let wrap = |reply: Reply| if is_delete { delete_reply(reply) } else { reply };
-        if !core.lanes[at].proposals.accept_writes() {
+        if !core.lanes[lane_index].proposals.accept_writes() {
             return self.refuse(core, op, Error::TooManyRequests, fx);
         }
         let admitted = core.control.auth.admit(origin.id.permit);
@@ -169,11 +169,11 @@ impl CrossShardTransactions {
         txn::fill_headers(&mut executed.response, revision.prev());
         let record = Record::Write { revision, writes: state.writes };
         let release = core.release();
-        redo::encode(core.lanes[at].proposals.batch(), &record, release);
+        redo::encode(core.lanes[lane_index].proposals.batch(), &record, release);
         let Record::Write { writes, .. } = record else { unreachable!("just made") };
         let reply = wrap(Reply::Txn(executed.response));
         core.respond_at(revision, origin, Ok(Answer { revision, reply }));
-        core.lanes[at].add_revision(revision, false);
+        core.lanes[lane_index].add_revision(revision, false);
         let writes = (0..).zip(writes).collect();
         let record = Installing { at: revision, writes, ends: None };
         claims.install(core, lane, vec![record], fx);

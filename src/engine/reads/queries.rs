@@ -94,7 +94,7 @@ impl ShardsQueries {
     ) {
         if let ShardsQuery::Records { .. } = query {
             self.waiting.push_back((from, op, query));
-            core.wants_turn = true;
+            core.want_turn();
         } else {
             self.answer(core, from, op, query, fx);
         }
@@ -105,7 +105,7 @@ impl ShardsQueries {
     pub fn process_next(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some((from, op, query)) = self.waiting.pop_front() {
             self.answer(core, from, op, query, fx);
-            core.wants_turn |= !self.waiting.is_empty();
+            core.want_turn_if(!self.waiting.is_empty());
         }
     }
 

@@ -58,7 +58,7 @@ impl Backpressure {
             }
         }
         self.bytes_per_s = bytes_per_s.filter(|_| !core.is_stopping);
-        core.wants_turn = true;
+        core.want_turn();
     }
 
     /// The epoch has ended: forgets the requests that wait. The limit may stay.

@@ -264,6 +264,6 @@ impl Engine {
                 self.dispatch(id, request, fx);
             }
         }
-        self.core.wants_turn |= !self.backpressure.is_empty();
+        self.core.want_turn_if(!self.backpressure.is_empty());
     }
 }

@@ -100,7 +100,7 @@ impl ShardRequests {
                 WaitingRead::Part(from, part) => self.process_read(core, from, part, fx),
             }
         }
-        core.wants_turn |= !self.is_empty();
+        core.want_turn_if(!self.is_empty());
     }
 
     /// The client of this request no longer waits. If the request is still in this core's queue, it

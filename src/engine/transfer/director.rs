@@ -2,8 +2,7 @@
 
 use super::Message;
 use crate::engine::control::full_disks::FullDisks;
-use crate::engine::{Core, Effects, Note, PeerMessage};
-use crate::keys::LaneId;
+use crate::engine::{Core, Effects, Note};
 
 /// The longest time for the answers to earlier requests. Then their clients are told that the
 /// leader has changed.
@@ -50,16 +49,14 @@ impl LeaderTransfer {
         faster: &[u64],
         fx: &mut Effects,
     ) {
-        let group = &mut core.lanes[0].group;
+        let group = &core.lanes[0].group;
         if !group.is_leader() || group.term() != term {
             return;
         }
         let others = group.followers().filter(|(member, _)| faster.contains(member));
         let Some((to, _)) = others.max_by_key(|(_, matched)| *matched) else { return };
         if hangs {
-            let message = group.hand_to(to);
-            fx.peers.push((to, PeerMessage::Raft(LaneId(0), message)));
-            core.lead_ends = Some("a write to its disk hangs");
+            core.give_up_lead(Some(to), "a write to its disk hangs", fx);
             self.progress = None;
         } else if self.is_idle() && core.leads() && core.now_ms >= self.leads_since_ms + LEADS_MS {
             core.order.leader().hand_to(Some(to));
@@ -67,14 +64,14 @@ impl LeaderTransfer {
             return;
         }
         fx.notes.push(Note::DiskBehind { to: core.named(to), hangs });
-        core.wants_turn = true;
+        core.want_turn();
     }
 
     /// One more core has answered all earlier requests.
     pub fn core_drained(&mut self, core: &mut Core) {
         if let Some(progress) = &mut self.progress {
             progress.drained += 1;
-            core.wants_turn = true;
+            core.want_turn();
         }
     }
 
@@ -100,19 +97,14 @@ impl LeaderTransfer {
         let chosen =
             successor(core, disks, *to).filter(|(_, matched)| !is_late || *matched == last);
         let successor = chosen.or_else(|| successor(core, disks, None));
-        let group = &mut core.lanes[0].group;
-        match successor {
-            Some((_, matched)) if matched < group.last_index() && !is_late => return false,
-            Some((member, _)) => {
-                let message = group.hand_to(member);
-                fx.peers.push((member, PeerMessage::Raft(LaneId(0), message)));
-            }
-            None => group.step_down(),
+        if successor.is_some_and(|(_, matched)| matched < last) && !is_late {
+            return false;
         }
-        core.lead_ends = Some(match to {
+        let reason = match to {
             Some(_) => "it was asked to pass the lead on",
             None => "it stops, or is to be removed",
-        });
+        };
+        core.give_up_lead(successor.map(|(member, _)| member), reason, fx);
         self.progress = None;
         false
     }

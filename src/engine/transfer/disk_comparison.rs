@@ -41,7 +41,7 @@ pub struct DiskComparison {
 /// An entry that was logged and is not durable here yet.
 struct ComparedEntry {
     /// The place of its lane in [`Core::lanes`].
-    at: usize,
+    lane_index: usize,
     index: u64,
     /// The turn in which it was logged.
     turn: u64,
@@ -52,10 +52,10 @@ struct ComparedEntry {
 
 impl DiskComparison {
     /// An entry of a lane that this member leads is logged in this turn.
-    pub fn logged(&mut self, at: usize, index: u64, turn: u64, now_ms: u64) {
+    pub fn logged(&mut self, lane_index: usize, index: u64, turn: u64, now_ms: u64) {
         if self.compared.is_none() && now_ms >= self.next_ms {
             let (logged_ms, others_ms) = (now_ms, None);
-            self.compared = Some(ComparedEntry { at, index, turn, logged_ms, others_ms });
+            self.compared = Some(ComparedEntry { lane_index, index, turn, logged_ms, others_ms });
         }
     }
 
@@ -63,7 +63,8 @@ impl DiskComparison {
     pub fn observe(&mut self, core: &Core) {
         if let Some(entry) = &mut self.compared
             && entry.others_ms.is_none()
-            && let Some(others) = quorum_with(core, &core.lanes[entry.at].group, entry.index)
+            && let Some(others) =
+                quorum_with(core, &core.lanes[entry.lane_index].group, entry.index)
         {
             entry.others_ms = Some(core.now_ms - entry.logged_ms);
             self.faster = others;

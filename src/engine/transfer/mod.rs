@@ -58,7 +58,7 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
     match message {
         Message::HoldRequests => {
             engine.core.answers.hold_requests();
-            engine.core.wants_turn = true;
+            engine.core.want_turn();
         }
         Message::Drained => engine.coordinate(|it, core| it.leading.transfer.core_drained(core)),
         Message::DiskBehind { term, hangs, faster } => engine.coordinate(|it, core| {

@@ -5,8 +5,8 @@
 //! epoch can begin or end here. So another voter must lead.
 
 use super::tie_breaker;
-use crate::engine::{Core, Effects, PeerMessage};
-use crate::keys::{CoreId, LaneId};
+use crate::engine::{Core, Effects};
+use crate::keys::CoreId;
 
 /// A core stands still when it has not reported its load in so many ticks, which take about 5 s. Not a time, because the
 /// whole member can have been paused.
@@ -51,10 +51,7 @@ impl SilentCores {
             (core.has_caught_up(member), matched, tie_breaker(member, term))
         };
         if let Some((to, _)) = others.max_by_key(rank) {
-            let message = core.lanes[0].group.hand_to(to);
-            fx.peers.push((to, PeerMessage::Raft(LaneId(0), message)));
-            core.lead_ends = Some("one of its cores stands still");
-            core.wants_turn = true;
+            core.give_up_lead(Some(to), "one of its cores stands still", fx);
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct BlockFile {
     file: File,
     buffer: Buffer,
     /// File offset of the buffer.
-    at: u64,
+    offset: u64,
     pace: Pace,
 }
 
@@ -103,13 +103,13 @@ impl BlockFile {
         let file = options.open(&path).map_err(at(&path))?;
         files::make_direct(&file);
         let buffer = Buffer::with_capacity(2 * WRITE_BYTES);
-        Ok(BlockFile { number, path, file, buffer, at: 0, pace })
+        Ok(BlockFile { number, path, file, buffer, offset: 0, pace })
     }
 
     fn write(&mut self) -> Result<(), BuildError> {
         files::step().map_err(at(&self.path))?;
-        self.file.write_all_at(&self.buffer, self.at).map_err(at(&self.path))?;
-        self.at += self.buffer.len() as u64;
+        self.file.write_all_at(&self.buffer, self.offset).map_err(at(&self.path))?;
+        self.offset += self.buffer.len() as u64;
         self.buffer.clear();
         self.pace.pause();
         Ok(())
@@ -120,7 +120,7 @@ impl BlockFile {
         self.write()?;
         files::step().map_err(at(&self.path))?;
         self.file.sync_all().map_err(at(&self.path))?;
-        Ok(self.at > 0)
+        Ok(self.offset > 0)
     }
 }
 
@@ -128,7 +128,7 @@ impl Sink for BlockFile {
     type Error = BuildError;
 
     fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), BuildError> {
-        let offset = self.at + self.buffer.len() as u64;
+        let offset = self.offset + self.buffer.len() as u64;
         let mut left = bytes;
         while !left.is_empty() {
             let room = self.buffer.capacity() - self.buffer.len();
