@@ -4,6 +4,7 @@
 use base64::Engine;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use cored_proto::shape::{Field, Kind, Shape};
+use prost::encoding::encode_varint;
 
 use super::encoding::Encoding;
 use super::token::{self, Token, Tokens};
@@ -189,8 +190,8 @@ fn scalar(
         Kind::Message(_) => return None,
     };
     if keep_zero || number != 0 {
-        put_varint(u64::from(field.number) << 3, out);
-        put_varint(number, out);
+        encode_varint(u64::from(field.number) << 3, out);
+        encode_varint(number, out);
     }
     Some(Ok(()))
 }
@@ -202,15 +203,7 @@ fn decoded(text: &str) -> Option<Vec<u8>> {
 }
 
 fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    put_varint(u64::from(number) << 3 | 2, out);
-    put_varint(bytes.len() as u64, out);
+    encode_varint(u64::from(number) << 3 | 2, out);
+    encode_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
-}
-
-fn put_varint(mut value: u64, out: &mut Vec<u8>) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
 }
