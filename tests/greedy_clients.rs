@@ -173,13 +173,13 @@ fn idle_connections_leave_descriptors_to_the_log() {
     let mut server = Server::start_with(|command| {
         command.args(["--cores", "1"]);
     });
-    let (mut writer, value) = (server.http(), "v".repeat(512 << 10));
-    let idle: Vec<_> = (0..100).map(|_| server.socket()).collect();
-    // The kernel tells only roughly since when a connection is silent.
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(300) {
-        writer.put("filler", "short").expect("answered").expect("accepted");
+    // Each one gets an answer, so the server has accepted all of them before the writer.
+    let mut idle: Vec<_> = (0..100).map(|_| server.http()).collect();
+    for http in &mut idle {
+        http.request("GET", "/version", b"").expect("an answer");
     }
+    let (mut writer, value) = (server.http(), "v".repeat(512 << 10));
+    writer.put("filler", "short").expect("answered").expect("accepted");
     allow_no_more_files(&server);
     let logs = server.place.data().join("wal");
     let before = newest_segment(&logs);
@@ -187,6 +187,7 @@ fn idle_connections_leave_descriptors_to_the_log() {
         writer.put("filler", &value).expect("answered").expect("accepted");
     }
     server.assert_serves();
+    assert_eq!(server.process.output.text().matches("too many connections").count(), 1);
     drop(idle);
 }
 

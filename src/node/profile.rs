@@ -190,16 +190,19 @@ mod tests {
 
     #[test]
     fn no_signal_follows_when_the_program_is_replaced() {
-        let samples = install().expect("a handler");
-        samples.set_nonblocking(true).expect("a socket");
-        let is_sampled = || samples.recv(&mut [0; 1]).is_ok();
+        let is_armed = || {
+            // SAFETY: all zeros is a valid `itimerval`, which the kernel fills.
+            let timer = unsafe {
+                let mut timer: libc::itimerval = std::mem::zeroed();
+                libc::getitimer(libc::ITIMER_PROF, &raw mut timer);
+                timer
+            };
+            timer.it_interval.tv_usec != 0
+        };
+        let _samples = install().expect("a handler");
         set_timer(PERIOD_US);
-        // These loops use CPU time, for which there would be signals.
-        while !is_sampled() {}
+        assert!(is_armed());
         interrupt_no_more();
-        while is_sampled() {}
-        let before = Process::read().cpu_seconds;
-        while Process::read().cpu_seconds < before + 0.1 {}
-        assert!(!is_sampled());
+        assert!(!is_armed());
     }
 }
