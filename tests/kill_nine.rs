@@ -267,6 +267,21 @@ fn logs_stay_short_however_much_is_written() {
     println!("{MEGABYTES} MB, at most {most} bytes of logs, {made} checkpoints");
 }
 
+/// These values have 20 KB together, but each write fills a block of the log.
+#[test]
+fn the_padding_of_short_writes_counts_for_the_next_checkpoint() {
+    if common::stand_in() {
+        return;
+    }
+    let server = Server::start_with(|command| {
+        command.args(["--checkpoint-wal-bytes", "1048576"]);
+    });
+    for n in 0..400 {
+        server.put(&n.to_string(), "x");
+    }
+    assert!(server.process.output.wait_for("made a checkpoint", 0));
+}
+
 /// Kills the server while it starts. This must not harm the next start.
 fn kill_while_starting(
     server: &mut Server,

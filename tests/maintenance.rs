@@ -67,7 +67,7 @@ fn the_store_is_never_smaller_than_what_is_in_use() {
     let assert_share = |when: &str| {
         let status = status(&server);
         let (size, in_use) = (number(&status, "dbSize"), number(&status, "dbSizeInUse"));
-        assert!(in_use <= size, "{when}: {in_use} of {size} bytes in use");
+        assert!(0 < in_use && in_use <= size, "{when}: {in_use} of {size} bytes in use");
     };
     let defragment = || assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
     assert_share("empty");

@@ -14,7 +14,7 @@ use common::cluster::{Cluster, wait_until};
 use common::failing_disk::{Disk, Health};
 use common::http::Http;
 use common::writers::Writers;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// The longest time without a write. It is 1.1 s on a machine without other load.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -76,6 +76,13 @@ fn check_hanging_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
     while began.elapsed() < Duration::from_secs(3) {
         writers.wait_for(100);
     }
+    let put = Http::connect(cluster.members[0].place.client).put("waits", "for the disk");
+    put.expect("an answer").expect_err("this member cannot install it");
+    wait_until("the page of slow requests blames the disk", || {
+        let slow: Value = serde_json::from_str(&page(cluster, 0, "/debug/slow").1).expect("JSON");
+        let mut requests = slow["requests"].as_array().expect("a list").iter();
+        requests.any(|request| request["disk_ms"].as_f64().is_some_and(|ms| ms > 500.0))
+    });
     let (longest, failed) = writers.measured();
     println!("after {:?}: {longest:?} without a write, {failed} failed", began.elapsed());
     assert!(longest < PAUSE_MAX, "{longest:?}");
@@ -151,7 +158,7 @@ fn runs(command: &mut Command) -> bool {
 #[test]
 fn another_member_leads_when_the_file_system_of_the_leader_is_frozen() {
     let Some(disk) = FileSystem::new() else {
-        return println!("left out: it needs root and loop devices");
+        return common::left_out("root and loop devices");
     };
     let data = disk.at.join("data.etcd").to_str().expect("text").to_owned();
     let flags = |at| if at == 0 { vec![format!("--data-dir={data}")] } else { Vec::new() };

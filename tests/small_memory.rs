@@ -101,7 +101,7 @@ fn write(port: u16, run: usize) -> usize {
 #[test]
 fn a_start_without_enough_memory_says_how_much_it_needs() {
     let Some(cgroup) = Cgroup::create("less", 160 << 20) else {
-        return println!("left out: it needs the right to create a cgroup with a limit on memory");
+        return common::left_out("the right to create a cgroup with a limit on memory");
     };
     let mut server = Server::start();
     let value = "v".repeat(1 << 20);
@@ -121,7 +121,7 @@ fn a_start_without_enough_memory_says_how_much_it_needs() {
 #[test]
 fn a_member_that_is_killed_has_enough_memory_for_its_next_start() {
     let Some(cgroup) = Cgroup::create("killed", MEMORY_BYTES) else {
-        return println!("left out: it needs the right to create a cgroup with a limit on memory");
+        return common::left_out("the right to create a cgroup with a limit on memory");
     };
     let mut server = Server::start_with(|command| cgroup.add(command));
     let mut keys = 0;

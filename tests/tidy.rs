@@ -27,9 +27,9 @@ const LAYERS: &[&[&str]] = &[
     &["mvcc", "lease", "auth", "watch", "cluster"],
     &["lane"],
     &["checkpoint", "order", "txn", "route"],
-    &["request"],
-    &["control"],
-    &["backup", "engine", "replay", "shard"],
+    &["backup", "control", "request"],
+    &["replay", "shard"],
+    &["engine"],
     // From here on with I/O.
     &["dns", "runtime", "turns"],
     &["tls"],

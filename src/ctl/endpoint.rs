@@ -369,3 +369,14 @@ fn objects<T>(out: &Printer, found: &[T], each: impl Fn(&T) -> serde_json::Value
         found => out.json(&found.iter().map(each).collect()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_negative_quota_is_none() {
+        let status = StatusResponse { db_size_quota: -1, ..StatusResponse::default() };
+        assert!(status_row(&(&String::new(), status)).contains(&"none".to_owned()));
+    }
+}

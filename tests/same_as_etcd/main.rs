@@ -6,6 +6,9 @@
 //! remaining ones are printed. Needs an etcd 3.7: `CORED_TEST_ETCD=/path/to/etcd`, or the one that
 //! `tests/clients/run` has built.
 //!
+//! Where etcd breaks its own promises, cored differs (`docs/etcd.md`). Two such cases need a follower or a lease that ends
+//! during a call, so they are not compared here: comparisons without operations, and `Campaign`.
+//!
 //! ```sh
 //! cargo test --test same_as_etcd -- --ignored --nocapture
 //! CORED_SAME_REQUESTS=1000000 cargo test --release --test same_as_etcd -- --ignored --nocapture

@@ -137,6 +137,7 @@ fn a_range_that_is_read_in_slices_is_the_same() {
             let (txn, nested) = (call(&txn).expect("reads"), call(&nested).expect("reads"));
             let header = txn.header;
             let expected = only_range(nested);
+            assert!(expected.kvs.iter().all(|kv| kv.lease == 7), "also without values");
             assert!(only_range(txn) == expected, "in a transaction: {request:?}");
             let expected = pb::RangeResponse { header, ..expected };
             assert!(range(&mut world, &request) == expected, "{request:?}");
