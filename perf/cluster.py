@@ -68,6 +68,9 @@ class Cluster:
         self.processes = [self.start(at) for at in range(MEMBERS)]
         self.leader()
 
+    def command(self, at):
+        return [self.program]
+
     def start(self, at):
         client, peer = (f"http://127.0.0.1:{ports[at]}" for ports in (self.clients, self.peers))
         members = ",".join(f"m{other}=http://127.0.0.1:{port}" for other, port in enumerate(self.peers))
@@ -77,7 +80,7 @@ class Cluster:
             "initial-cluster": members, "quota-backend-bytes": 8 << 30, "log-level": "warn", **self.more,
         }
         with open(f"{self.name}-{at}.log", "a") as log:
-            command = [self.program] + [f"--{flag}={value}" for flag, value in flags.items()]
+            command = self.command(at) + [f"--{flag}={value}" for flag, value in flags.items()]
             return subprocess.Popen(command, stdout=log, stderr=log)
 
     def leader(self):

@@ -1,0 +1,127 @@
+#!/usr/bin/env python3
+"""Three members with little memory and a store that is several times as large, under a mixed load for a long time.
+
+Usage: perf/small_cluster.py [--cored PATH] [--loadgen PATH] [--minutes N] [--rate N] [--mib N] [--keys N] [--report FILE]
+
+Each member has a cgroup of its own, so this needs root. The store is filled within that limit. The report has a row for
+each five minutes: no request may take more than a second, and memory and disk must stay flat.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+
+from cluster import MEMBERS, ROOT, Cluster
+from measure import status_mib
+from report import table
+from soak import disk_mib
+
+ROW_MINUTES = 5
+VALUE_BYTES = 1000
+MIX = "put=35,txn-cas=10,delete=5,range=50"
+SAMPLE_S = 2
+COLUMNS = ["minute", "requests", "failed", "p50 (ms)", "p99 (ms)", "longest (ms)", "checkpoints",
+           "memory without files (MiB)", "`wal/` (MiB)", "disk (MiB)"]
+
+
+class SmallCluster(Cluster):
+    def __init__(self, program, mib):
+        version_1 = os.path.isdir("/sys/fs/cgroup/memory")
+        root, limit = ("/sys/fs/cgroup/memory", "memory.limit_in_bytes") if version_1 else ("/sys/fs/cgroup", "memory.max")
+        self.groups = [f"{root}/cored-perf-{os.getpid()}-{at}" for at in range(MEMBERS)]
+        for group in self.groups:
+            os.mkdir(group)
+            with open(f"{group}/{limit}", "w") as file:
+                file.write(str(mib << 20))
+        super().__init__("cored", program, **{"auto-compaction-retention": "1m", "log-level": "info"})
+
+    def command(self, at):
+        return ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', self.groups[at], self.program]
+
+    def sample(self):
+        """Memory, logs and disk in MiB, each of the member with the most."""
+        assert all(process.poll() is None for process in self.processes), "a member has ended"
+        return (max(status_mib(process.pid)["anon_mib"] for process in self.processes),
+                max(disk_mib(f"cored-{at}.data/wal") for at in range(MEMBERS)),
+                max(disk_mib(f"cored-{at}.data") for at in range(MEMBERS)))
+
+    def checkpoints(self):
+        return sum(open(f"cored-{at}.log").read().count("made a checkpoint") for at in range(MEMBERS))
+
+    def kill(self):
+        super().kill()
+        for group in self.groups:
+            os.rmdir(group)
+
+
+def measure(cluster, given):
+    """The rows of the report."""
+    urls = ",".join(f"127.0.0.1:{port}" for port in cluster.clients)
+    loadgen = [given.loadgen, "--endpoints", urls, "--quiet", "--patience", "60s"]
+    store = ["--keys", str(given.keys), "--val-size", str(VALUE_BYTES)]
+    subprocess.run([*loadgen, "fill", *store, "--clients", "3"], check=True)
+    rows = []
+    for minute in range(ROW_MINUTES, given.minutes + 1, ROW_MINUTES):
+        loads = {
+            "mix": ["--mix", MIX, "--rate", str(given.rate), "--clients", "3000", "--conns", "12", *store],
+            "watch": ["--rate", "20", "--watchers", "30", "--keys", "100", "--key-prefix", "w/"],
+            "lease-keepalive": ["--rate", "30", "--clients", "100"],
+        }
+        window = ["--duration", f"{ROW_MINUTES}m", "--warmup", "0s", "--seed", str(minute)]
+        running = [subprocess.Popen([*loadgen, load, *flags, *window, "--json", f"{load}.json"], stdout=subprocess.DEVNULL)
+                   for load, flags in loads.items()]
+        before, samples = cluster.checkpoints(), []
+        while any(process.poll() is None for process in running):
+            samples.append(cluster.sample())
+            time.sleep(SAMPLE_S)
+        assert all(process.returncode in (0, 3) for process in running), "a load could not run, or has missed an event"
+        results = {load: json.load(open(f"{load}.json"))["kinds"] for load in loads}
+        kinds = [kind for result in results.values() for name, kind in result.items() if name not in ("all", "event")]
+        mixed = results["mix"]["all"]["response_ms"]
+        row = [minute, sum(kind["ok"] for kind in kinds), sum(kind["failed"] for kind in kinds), mixed["p50"], mixed["p99"],
+               max(kind["response_ms"]["max"] for kind in kinds), cluster.checkpoints() - before, *map(max, zip(*samples))]
+        rows.append([f"{it:,.1f}" if it < 10 and it % 1 else f"{it:,.0f}" for it in row])
+        print(*(f"{column} {it};" for column, it in zip(COLUMNS, rows[-1])), flush=True)
+    return rows
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--cored", type=os.path.abspath, default=f"{ROOT}/target/release/cored")
+    parser.add_argument("--loadgen", type=os.path.abspath, default=f"{ROOT}/target/release/cored-loadgen")
+    parser.add_argument("--minutes", type=int, default=60)
+    parser.add_argument("--rate", type=int, default=1000, help="requests a second")
+    parser.add_argument("--mib", type=int, default=512, help="the memory of a member")
+    parser.add_argument("--keys", type=int, default=2_200_000)
+    default = f"{ROOT}/perf/reports/{time.strftime('%Y-%m-%d-%H%M')}-small-cluster.md"
+    parser.add_argument("--report", type=os.path.abspath, default=default)
+    given = parser.parse_args()
+    os.makedirs(f"{ROOT}/target/perf", exist_ok=True)
+    folder = tempfile.mkdtemp(prefix="small-cluster.", dir=f"{ROOT}/target/perf")
+    os.chdir(folder)
+    cluster = SmallCluster(given.cored, given.mib)
+    try:
+        rows = measure(cluster, given)
+    finally:
+        cluster.kill()
+        for at in range(MEMBERS):
+            shutil.copy(f"cored-{at}.log", f"{ROOT}/target/perf/small-cluster-{at}.log")
+        shutil.rmtree(folder)
+    with open(given.report, "w") as file:
+        file.write(
+            f"# Three members in {given.mib} MiB each, {time.strftime('%Y-%m-%d')}\n\n"
+            f"- {os.cpu_count()} CPUs and one disk for all members and the load, Linux {os.uname().release}\n"
+            f"- `perf/small_cluster.py --minutes {given.minutes} --rate {given.rate} --mib {given.mib} --keys {given.keys}`\n"
+            f"- values of {VALUE_BYTES} bytes, random keys, {MIX}; watchers, leases, and a compaction each minute\n\n"
+            "Latencies count from the time when a request was due. Checkpoints are those of all members. Memory and disk are the "
+            f"highest values of any member.\n\n" + "\n".join(table(COLUMNS, rows))
+        )
+    print(f"written: {given.report}")
+
+
+if __name__ == "__main__":
+    main()
