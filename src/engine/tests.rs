@@ -152,7 +152,7 @@ impl Node {
         self.written[core].extend(fx.turn);
         self.notes.extend(fx.notes);
         self.builds += usize::from(fx.build.is_some());
-        self.hurried += usize::from(fx.stop_throttling);
+        self.hurried += usize::from(fx.build_percent > 0);
         self.corrupt += usize::from(fx.raise_corrupt);
         self.repairs.extend(fx.repair_from);
         self.is_removed |= fx.removed;

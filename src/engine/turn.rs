@@ -166,8 +166,9 @@ pub struct Effects {
     /// A checkpoint to build in the background. When it is finished, the drive loop must send
     /// [`Input::Built`].
     pub build: Option<Box<CheckpointBuild>>,
-    /// Build the checkpoint without throttling, because clients wait for it, or much is written meanwhile.
-    pub stop_throttling: bool,
+    /// So much of the checkpoint should be built by now. It is built without throttling until it is that far. 100 if
+    /// clients wait for it.
+    pub build_percent: u8,
     /// Per lane the newest entry that this core's log no longer needs.
     pub recycle: Option<Arc<[Cut]>>,
     /// Replaced data. To free it takes long, so the drive loop does that in another thread.

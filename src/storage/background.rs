@@ -159,8 +159,8 @@ impl Background {
         if let Some(member) = fx.repair_from.take() {
             self.start_copy(Job::Repair(member, links.urls(member)));
         }
-        if std::mem::take(&mut fx.stop_throttling) {
-            self.hurry.begin();
+        if fx.build_percent > 0 {
+            self.hurry.until(std::mem::take(&mut fx.build_percent));
         }
         if !fx.dropped.is_empty() {
             self.push(Job::Drop(std::mem::take(&mut fx.dropped)));

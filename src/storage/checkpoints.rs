@@ -303,7 +303,8 @@ impl Checkpoints {
         path: &Path,
         build: &CheckpointBuild,
     ) -> Result<Vec<BlockRef>, BuildError> {
-        let mut file = BlockFile::create(number, path.to_owned(), self.pace())?;
+        let base_bytes = build.base.as_ref().map_or(0, |base| base.file_bytes());
+        let mut file = BlockFile::create(number, path.to_owned(), self.pace(), base_bytes)?;
         let mut rows = build.image(&mut file).map_err(|error| match error {
             build::Error::Sink(error) => error,
             build::Error::Corrupt(corrupt) => corrupt.into(),
@@ -337,7 +338,7 @@ impl Checkpoints {
         for (block, row) in new {
             let bytes = read_block(&file, &path, row)?;
             base.approve(block, &bytes[..row.len as usize])?;
-            pace.pause();
+            pace.pause((50 + 50 * block / base.blocks().len()) as u8);
         }
         Ok(())
     }

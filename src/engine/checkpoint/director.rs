@@ -147,10 +147,14 @@ impl Checkpointing {
         self.base.as_ref().map_or(0, |base| base.file_bytes())
     }
 
-    /// Whether clients wait for the checkpoint that is being built: for itself, for the next one, or because their writes
-    /// are slowed down.
-    fn is_awaited(&self) -> bool {
-        !self.waiting.is_empty() || !self.next.is_empty() || self.write_limit.is_some()
+    /// How much of the checkpoint should be built by now. All of it if clients wait: for itself, for the next one, or
+    /// because their writes are slowed down.
+    fn build_percent(&self) -> u8 {
+        if !self.waiting.is_empty() || !self.next.is_empty() || self.write_limit.is_some() {
+            return 100;
+        }
+        let due = Growth { log_bytes: self.due_log_bytes(), ..self.due };
+        write_limit::build_percent(due, self.grown)
     }
 
     /// Whether the next checkpoint takes little time.
@@ -206,7 +210,7 @@ impl Checkpointing {
             Stage::Marking { .. } | Stage::AwaitingWatermark { .. } => self.waiting.push(origin),
             _ => {
                 self.next.push(origin);
-                fx.stop_throttling = true;
+                fx.build_percent = 100;
             }
         }
     }
@@ -223,10 +227,7 @@ impl Checkpointing {
             || core.control.alarms.is_raised(AlarmType::Corrupt);
         let many = self.grown.memory_bytes >= self.due.memory_bytes;
         let due = many || self.grown.log_bytes >= self.due_log_bytes();
-        // With pauses, the checkpoint might not be ready before writes must be slowed down.
-        let grows_fast = self.grown.memory_bytes >= self.due.memory_bytes / 4
-            || self.grown.log_bytes >= self.due_log_bytes() / 4;
-        let is_awaited = self.is_awaited();
+        let build_percent = self.build_percent();
         self.is_older &= core.control.version.downgrade == Downgrade::Written;
         let has_newer_formats = self.has_newer_formats(core);
         match &mut self.stage {
@@ -261,7 +262,7 @@ impl Checkpointing {
                 build.compact(compacted);
                 fx.build = Some(Box::new(build.clone()));
             }
-            Stage::Building { .. } => fx.stop_throttling |= grows_fast || is_awaited,
+            Stage::Building { .. } => fx.build_percent = build_percent,
             _ => {}
         }
         self.limit_writes(core, fx);
@@ -399,7 +400,7 @@ impl Checkpointing {
         }
         let build = build.clone();
         fx.build = Some(Box::new(build.clone()));
-        fx.stop_throttling |= self.is_awaited();
+        fx.build_percent = self.build_percent();
         self.stage = Stage::Building { build, retry_at_ms: None };
     }
 

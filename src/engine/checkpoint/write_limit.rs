@@ -37,6 +37,16 @@ pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Op
     Some((left * 1000 / REST_MS / u64::from(cores)).max(WRITE_BYTES_MIN))
 }
 
+/// How much of a checkpoint should be built when `grown` was used, so that it is ready before writes are limited. That
+/// usually begins at three quarters of the memory that makes a checkpoint `due`, or at half of the log. 0 until a quarter
+/// of either is used: most checkpoints reuse many blocks, and are ready by then.
+pub fn build_percent(due: Growth, grown: Growth) -> u8 {
+    let percent = |grown: u64, due: u64| grown.saturating_mul(100) / due.max(1);
+    let memory = percent(grown.memory_bytes, due.memory_bytes);
+    let log = percent(grown.log_bytes, due.log_bytes);
+    if memory.max(log) < 25 { 0 } else { (memory * 4 / 3).max(log * 2).min(100) as u8 }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -54,6 +64,15 @@ mod tests {
         assert_eq!(limits, [None, None, Some(24), Some(12), Some(0)]);
         let least = bytes_per_s(DUE, DUE, Growth { memory_bytes: u64::MAX, ..DUE }, 1);
         assert_eq!(least, Some(WRITE_BYTES_MIN), "they never stop");
+    }
+
+    #[test]
+    fn a_checkpoint_should_be_ready_when_writes_would_be_limited() {
+        let percent = |(log, memory): (u64, u64)| {
+            build_percent(DUE, Growth { log_bytes: log << 20, memory_bytes: memory << 20 })
+        };
+        let grown = [(0, 15), (0, 16), (0, 32), (0, 48), (64, 0), (128, 0), (999, 999)];
+        assert_eq!(grown.map(percent), [0, 33, 66, 100, 50, 100, 100]);
     }
 
     /// After a crash, the first checkpoint has everything that was written while another one was built.

@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::Instant;
 
@@ -24,6 +24,8 @@ pub(super) struct BlockFile {
     /// File offset of the buffer.
     offset: u64,
     pace: Pace,
+    /// The size of the last checkpoint. If all of its blocks change, about so much is written.
+    base_bytes: u64,
 }
 
 /// Throttles background work.
@@ -33,24 +35,26 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Called after each piece of work: sleeps in proportion to its duration, unless throttling is off.
-    pub(super) fn pause(&mut self) {
-        if !self.hurry.is_on() {
+    /// Called after each piece of work: sleeps in proportion to its duration, unless throttling is off. `percent` of the
+    /// checkpoint is built, less than 100.
+    pub(super) fn pause(&mut self, percent: u8) {
+        if !self.hurry.is_on(percent) {
             thread::sleep(self.began.elapsed() * PAUSE);
         }
         self.began = Instant::now();
     }
 }
 
-/// Turns throttling off: for good when the member stops, for one checkpoint when clients wait for it or much is written
-/// meanwhile, and while another member waits for a checkpoint.
+/// Turns throttling off: for good when the member stops, for one checkpoint until it is as far as it should
+/// be, and while another member waits for a checkpoint.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hurry(Arc<Reasons>);
 
 #[derive(Debug, Default)]
 struct Reasons {
     stops: AtomicBool,
-    is_needed: AtomicBool,
+    /// How much of the checkpoint should be built by now.
+    percent: AtomicU8,
     /// How many members wait.
     waiting: AtomicUsize,
 }
@@ -64,14 +68,14 @@ impl Hurry {
         self.0.stops.store(true, Relaxed);
     }
 
-    /// Turns throttling off for the current checkpoint.
-    pub(crate) fn begin(&self) {
-        self.0.is_needed.store(true, Relaxed);
+    /// Turns throttling off until so much of the current checkpoint is built.
+    pub(crate) fn until(&self, percent: u8) {
+        self.0.percent.fetch_max(percent, Relaxed);
     }
 
     /// Called before a checkpoint is built: it is throttled again.
     pub(crate) fn end(&self) {
-        self.0.is_needed.store(false, Relaxed);
+        self.0.percent.store(0, Relaxed);
     }
 
     /// Another member waits for a checkpoint: turns throttling off until it has one.
@@ -84,8 +88,8 @@ impl Hurry {
         self.0.waiting.load(Relaxed) > 0
     }
 
-    fn is_on(&self) -> bool {
-        self.0.stops.load(Relaxed) || self.0.is_needed.load(Relaxed) || self.is_awaited()
+    fn is_on(&self, percent: u8) -> bool {
+        self.0.stops.load(Relaxed) || percent < self.0.percent.load(Relaxed) || self.is_awaited()
     }
 }
 
@@ -96,14 +100,19 @@ impl Drop for Awaited {
 }
 
 impl BlockFile {
-    pub(super) fn create(number: u64, path: PathBuf, pace: Pace) -> Result<BlockFile, BuildError> {
+    pub(super) fn create(
+        number: u64,
+        path: PathBuf,
+        pace: Pace,
+        base_bytes: u64,
+    ) -> Result<BlockFile, BuildError> {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(FILE_MODE);
         files::step().map_err(at(&path))?;
         let file = options.open(&path).map_err(at(&path))?;
         files::make_direct(&file);
         let buffer = Buffer::with_capacity(2 * WRITE_BYTES);
-        Ok(BlockFile { number, path, file, buffer, offset: 0, pace })
+        Ok(BlockFile { number, path, file, buffer, offset: 0, pace, base_bytes })
     }
 
     fn write(&mut self) -> Result<(), BuildError> {
@@ -111,7 +120,9 @@ impl BlockFile {
         self.file.write_all_at(&self.buffer, self.offset).map_err(at(&self.path))?;
         self.offset += self.buffer.len() as u64;
         self.buffer.clear();
-        self.pace.pause();
+        // The second half of the work is to read the blocks back.
+        let percent = (self.offset * 50).checked_div(self.base_bytes).unwrap_or(0);
+        self.pace.pause(percent.min(50) as u8);
         Ok(())
     }
 

@@ -122,7 +122,7 @@ impl Checkpoints {
     /// [`BuildError`]
     pub(crate) fn receive(&mut self, from: &mut impl Read) -> Result<i64, BuildError> {
         // The longer it takes, the more entries are missing after it.
-        self.hurry.begin();
+        self.hurry.until(100);
         let number = self.next;
         self.next += 1;
         let manifest = self.receive_as(number, from).inspect_err(|_| {

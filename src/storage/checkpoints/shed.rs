@@ -68,6 +68,6 @@ fn data(file: &File, from: u64) -> io::Result<Option<u64>> {
 /// Ends a step: syncs the file and pauses.
 fn step(file: &File, pace: &mut Pace) -> io::Result<()> {
     file.sync_all()?;
-    pace.pause();
+    pace.pause(0);
     Ok(())
 }
