@@ -286,7 +286,7 @@ impl World {
         self.write_at(new)
     }
 
-    /// Each write to the disks of the leader takes 300 ms, so another member must lead. If all disks are that slow, none may.
+    /// Each write to the disks of the leader takes 500 ms, so another member must lead. If all disks are that slow, none may.
     pub(super) fn slow_down_disks(&mut self) -> Result<(), End> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
@@ -294,16 +294,16 @@ impl World {
         let old = self.leader().expect("there is a leader after all work");
         let are_all_slow = self.random.one_in(2);
         let is_replaced = |world: &World| world.leaders().any(|it| it != old);
-        for _ in 0..if are_all_slow { 40 } else { 100 } {
+        for _ in 0..if are_all_slow { 25 } else { 100 } {
             if self.clients[1].is_none() {
                 let put = self.any_put();
                 self.ask_core_of(old, 1, put);
             }
-            for hangs in [true, true, true, false] {
+            for hangs in [true, true, true, true, true, false] {
                 for (at, member) in self.members.iter_mut().enumerate() {
                     member.disks_hang = hangs && (are_all_slow || at == old);
                 }
-                (0..300).try_for_each(|_| self.work())?;
+                (0..250).try_for_each(|_| self.work())?;
                 self.tick_all(100);
             }
             if is_replaced(self) {
