@@ -44,6 +44,11 @@ pub trait Image: Send + Sync {
     fn will_read(&self, part: Range<usize>) {
         let _ = part;
     }
+
+    /// Frees the memory of `part`, which is read from the disk again when it is needed.
+    fn evict(&self, part: Range<usize>) {
+        let _ = part;
+    }
 }
 
 impl Image for Vec<u8> {
@@ -181,16 +186,17 @@ impl Base {
         }
     }
 
-    /// Checks `bytes`, which are those of a block as the disk has them. Readers need not check the block then.
+    /// Checks `bytes`, which are those of a block as the disk has them. Readers need not check the block then. Returns
+    /// where its keys and values end.
     ///
     /// # Errors
     /// [`Corrupt`] if they are not what the row of the block says. The image itself is not condemned.
-    pub fn approve(&self, number: usize, bytes: &[u8]) -> Result<(), Corrupt> {
+    pub fn approve(&self, number: usize, bytes: &[u8]) -> Result<usize, Corrupt> {
         let row = &self.blocks[number];
-        BlockView::check(bytes, row, self.end_of(number), self.at)
+        let view = BlockView::check(bytes, row, self.end_of(number), self.at)
             .map_err(|why| corrupt(number, row, why))?;
         self.states[number].store(GOOD, Ordering::Relaxed);
-        Ok(())
+        Ok(view.heap_bytes())
     }
 
     /// All keys of a block are below this one.
@@ -383,7 +389,7 @@ impl Base {
     #[cold]
     fn check(&self, number: usize) -> Result<BlockView<'_>, Corrupt> {
         let row = &self.blocks[number];
-        self.will_read(number);
+        self.will_read(number, 0);
         match BlockView::check(self.bytes_of(number), row, self.end_of(number), self.at) {
             Ok(view) => {
                 // A block that was damaged once stays damaged, since reads have already failed.
@@ -405,9 +411,17 @@ impl Base {
         }
     }
 
-    /// Prefetches a block, because all of it will be read.
-    fn will_read(&self, number: usize) {
-        self.files[self.file_of[number] as usize].will_read(self.blocks[number].part());
+    /// Prefetches a block from offset `from` to its end.
+    pub fn will_read(&self, number: usize, from: usize) {
+        let part = self.blocks[number].part();
+        self.files[self.file_of[number] as usize].will_read(part.start + from..part.end);
+    }
+
+    /// Frees the memory of the keys and values of a block. The columns by which they are found stay.
+    pub fn evict_entries(&self, number: usize) {
+        let Ok(view) = self.view(number) else { return };
+        let start = self.blocks[number].part().start;
+        self.files[self.file_of[number] as usize].evict(start..start + view.heap_bytes());
     }
 
     /// The bytes of a block, as they are in its file.

@@ -35,6 +35,12 @@ pub trait Sink {
 
     /// Stores the next block in key order. Returns the number of its file and its offset there.
     fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Self::Error>;
+
+    /// Whether the older image is larger than memory. Then its blocks are evicted when they were copied, so that they do
+    /// not displace what readers need.
+    fn lacks_memory(&self) -> bool {
+        false
+    }
 }
 
 /// Builds blocks from keys in ascending order.

@@ -28,7 +28,7 @@ use crate::checkpoint::{ALIGN_BYTES, Manifest, ManifestError};
 use crate::engine::CheckpointBuild;
 use crate::mvcc::base::{Base, BlockRef, Corrupt, Image, Mapped};
 use crate::mvcc::build::{self, Sink};
-use crate::node::Failure;
+use crate::node::{Failure, limits};
 use crate::redo::Malformed;
 use crate::replay::CheckpointState;
 
@@ -322,7 +322,8 @@ impl Checkpoints {
 
     /// Reads the blocks in the new file `number` and checks them, so that no core has to. The file was written with
     /// `O_DIRECT`, so it is not in the page cache and is read from the disk. This read fills the cache: when the cores
-    /// switch to the new image, its new blocks are in memory, as most of the old ones were.
+    /// switch to the new image, its new blocks are in memory, as most of the old ones were. If the image is larger
+    /// than memory, only the columns by which keys are found are kept.
     fn read_back(&self, number: u64, base: &Base) -> Result<(), BuildError> {
         let is_new = |(_, row): &(usize, &BlockRef)| row.file == number;
         let mut new = base.blocks().iter().enumerate().filter(is_new).peekable();
@@ -334,10 +335,17 @@ impl Checkpoints {
         // In case the file system has ignored `O_DIRECT`.
         files::forget_cached(&file);
         files::without_readahead(&file);
+        let lacks_memory = base.file_bytes() > limits::memory_bytes();
+        if lacks_memory {
+            files::make_direct(&file);
+        }
         let mut pace = self.pace();
         for (block, row) in new {
             let bytes = read_block(&file, &path, row)?;
-            base.approve(block, &bytes[..row.len as usize])?;
+            let entries_end = base.approve(block, &bytes[..row.len as usize])?;
+            if lacks_memory {
+                base.will_read(block, entries_end);
+            }
             pace.pause((50 + 50 * block / base.blocks().len()) as u8);
         }
         Ok(())

@@ -148,6 +148,11 @@ impl<'a> BlockView<'a> {
         self.block.hints.len()
     }
 
+    /// The size of the heap, with which the archive begins.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.block.heap.len()
+    }
+
     pub(super) fn versions(&self) -> usize {
         self.block.places.len()
     }

@@ -109,7 +109,7 @@ impl<'a> Cursor<'a> {
             }
             // If more keys of the last block were read than skipped, prefetch the next block.
             if before.is_some_and(|before| before.read > before.passed) {
-                self.base.will_read(self.block);
+                self.base.will_read(self.block, 0);
             }
             self.open_block()?;
         }

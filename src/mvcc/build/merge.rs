@@ -90,6 +90,9 @@ pub(in crate::mvcc) fn feed<S: Sink, L: Sorted + ?Sized>(
                 let start = blocks[0].first_key.clone();
                 let range = KeyRange { start, end: until.map(<[u8]>::to_vec) };
                 rewrite(&mut builder, base, &range, has_garbage, &mut merge)?;
+                if builder.sink.lacks_memory() {
+                    (copied..next + whole).for_each(|number| base.evict_entries(number));
+                }
             } else {
                 for block in blocks {
                     builder.reuse(block.clone()).map_err(Error::Sink)?;

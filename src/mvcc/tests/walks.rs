@@ -8,14 +8,15 @@ use super::super::Store;
 use super::super::base::{Base, BlockRef, Image};
 use super::transcripts::{put, scan};
 use crate::keys::{KeyRange, LeaseId, Revision};
-use crate::mvcc::build::{BlockSizes, Builder, Memory, feed};
+use crate::mvcc::build::{self, BlockSizes, Builder, Memory, Sink, feed};
 
 const AT: i64 = 9;
 
-/// A file that records the calls of `will_read`.
+/// A file that records the calls of `will_read` and `evict`.
 struct Watched {
     bytes: Vec<u8>,
     announced: Mutex<Vec<Range<usize>>>,
+    evicted: Mutex<Vec<Range<usize>>>,
 }
 
 impl Image for Watched {
@@ -25,6 +26,10 @@ impl Image for Watched {
 
     fn will_read(&self, part: Range<usize>) {
         self.announced.lock().unwrap().push(part);
+    }
+
+    fn evict(&self, part: Range<usize>) {
+        self.evicted.lock().unwrap().push(part);
     }
 }
 
@@ -45,7 +50,7 @@ fn image(keys: &[(&str, &str)], block: usize) -> (Vec<BlockRef>, Vec<u8>) {
 
 /// A store with an image.
 fn over(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<Watched>) {
-    let file = Arc::new(Watched { bytes, announced: Mutex::default() });
+    let file = Arc::new(Watched { bytes, announced: Mutex::default(), evicted: Mutex::default() });
     let files = BTreeMap::from([(1, Arc::clone(&file) as Arc<dyn Image>)]);
     let mut store = Store::new();
     store.set_base(Arc::new(Base::open(Revision(AT), rows, files).expect("in order")));
@@ -123,4 +128,32 @@ fn blocks_that_will_be_read_are_announced_and_others_are_not() {
     }
     assert_eq!(walk(&store, None), (100, Vec::new()), "all of it lies above");
     assert_eq!(walk(&store, Some(AT)), (100, behind_first), "the past lies in the image");
+}
+
+/// Every write searches the columns of a block, but each key and value is seldom read.
+#[test]
+fn a_build_that_lacks_memory_evicts_the_entries_that_it_has_copied_and_not_their_columns() {
+    struct Short(Memory);
+    impl Sink for Short {
+        type Error = <Memory as Sink>::Error;
+
+        fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Self::Error> {
+            self.0.block(bytes)
+        }
+
+        fn lacks_memory(&self) -> bool {
+            true
+        }
+    }
+    let (rows, bytes) = image(&[("a", "first"), ("b", "last")], 1 << 20);
+    let (mut store, file) = over(rows, bytes);
+    store.put((Revision(AT + 1), 0), b"a", b"new", LeaseId::NONE);
+    store.freeze(Revision(AT + 1));
+    let (base, layers) = (store.base().map(|it| &**it), [&**store.frozen().expect("just made")]);
+    build::image(&mut Memory::new(2), base, &layers, Revision::ZERO).expect("built");
+    assert!(file.evicted.lock().unwrap().is_empty());
+    build::image(&mut Short(Memory::new(2)), base, &layers, Revision::ZERO).expect("built");
+    let [part] = &file.evicted.lock().unwrap()[..] else { panic!("one block") };
+    let evicted = &file.bytes[part.clone()];
+    assert!(evicted.starts_with(b"\x01\0\0\0a") && evicted.ends_with(b"last"), "{evicted:?}");
 }

@@ -13,6 +13,7 @@ use cored_wal::Buffer;
 use super::{BuildError, PAUSE, WRITE_BYTES, at};
 use crate::checkpoint::ALIGN_BYTES;
 use crate::mvcc::build::Sink;
+use crate::node::limits;
 use crate::storage::files::{self, FILE_MODE};
 
 /// A block file that is being written, with `O_DIRECT`.
@@ -26,6 +27,8 @@ pub(super) struct BlockFile {
     pace: Pace,
     /// The size of the last checkpoint. If all of its blocks change, about so much is written.
     base_bytes: u64,
+    /// The memory that this process may use.
+    memory_bytes: u64,
 }
 
 /// Throttles background work.
@@ -112,7 +115,8 @@ impl BlockFile {
         let file = options.open(&path).map_err(at(&path))?;
         files::make_direct(&file);
         let buffer = Buffer::with_capacity(2 * WRITE_BYTES);
-        Ok(BlockFile { number, path, file, buffer, offset: 0, pace, base_bytes })
+        let memory_bytes = limits::memory_bytes();
+        Ok(BlockFile { number, path, file, buffer, offset: 0, pace, base_bytes, memory_bytes })
     }
 
     fn write(&mut self) -> Result<(), BuildError> {
@@ -155,5 +159,9 @@ impl Sink for BlockFile {
             self.write()?;
         }
         Ok((self.number, offset))
+    }
+
+    fn lacks_memory(&self) -> bool {
+        self.base_bytes > self.memory_bytes
     }
 }
