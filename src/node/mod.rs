@@ -72,6 +72,7 @@ use crate::peer::{self, LinksSetup};
 use crate::replay::Recovery;
 use crate::runtime::{self, Driver};
 use crate::storage::background::{self, Background, Replaced};
+use crate::storage::checkpoints::Checkpoints;
 use crate::storage::checkpoints::copy::{MADE_WITHIN, Outgoing};
 use crate::storage::data_dir::{DataDirectory, Identity};
 use crate::storage::disk_reserve::DiskReserve;
@@ -138,17 +139,13 @@ pub fn run(config: Config) -> Result<(), Failure> {
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
     let meshes = Mesh::new(config.cores, CoreMessage::peer_bytes);
-    let ring = |bell: Bell<CoreMessage>| move || bell.ring();
+    let bell = || meshes[0].bell();
     reserve_thread
-        .start(ring(meshes[0].bell()))
+        .start(ring(bell()))
         .map_err(system("start the thread that manages the reserve on the disk"))?;
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
     let peers = peer::Checkpoints::new(&members, data_dir.identity().lanes, Arc::clone(&peer_tls));
-    let told = events.clone();
-    let replaced = move |what| drop(told.send(Event::Replaced(what)));
-    let bell = ring(meshes[0].bell());
-    let background = Background::start(checkpoints, reserve.clone(), peers, replaced, bell)
-        .map_err(system("start the thread that builds checkpoints"))?;
+    let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, asks) = following::start(&config, data_dir.identity().cluster)?;
     let shared = Arc::new(Shared {
         compares_first: config.features.has(INITIAL_CORRUPT_CHECK)
@@ -160,7 +157,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         memory_bytes: limits::memory_bytes(),
         checkpoint_dir,
         newest: background.newest(),
-        shutdown: Shutdown::new(config.cores, ring(meshes[0].bell())),
+        shutdown: Shutdown::new(config.cores, ring(bell())),
         pulses: (0..config.cores).map(|_| Pulse::default()).collect(),
         metrics: (0..config.cores).map(|_| Arc::new(metrics::Core::default())).collect(),
         identity: data_dir.identity().clone(),
@@ -173,9 +170,9 @@ pub fn run(config: Config) -> Result<(), Failure> {
         config,
     });
 
-    let links = start_links(&shared, &background, peer_listeners, &peer_tls, meshes[0].bell())?;
+    let links = start_links(&shared, &background, peer_listeners, &peer_tls, bell())?;
     let (acceptor, incoming) = start_acceptor(&shared, listeners, tls)?;
-    let _watchdog = start_watchdog(&shared, meshes[0].bell())?;
+    let _watchdog = start_watchdog(&shared, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
     start_cores(&shared, (logs, base), connections, (background, asks, reserve), &events)?;
@@ -208,6 +205,24 @@ fn system(what: &str) -> impl FnOnce(io::Error) -> Failure {
     move |source| Failure::System { what: what.to_owned(), source }
 }
 
+/// A function that wakes the core of this bell.
+fn ring(bell: Bell<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
+    move || bell.ring()
+}
+
+fn start_background(
+    checkpoints: Checkpoints,
+    reserve: &DiskReserve,
+    peers: peer::Checkpoints,
+    events: &Sender<Event>,
+    bell: Bell<CoreMessage>,
+) -> Result<Background, Failure> {
+    let events = events.clone();
+    let replaced = move |what| drop(events.send(Event::Replaced(what)));
+    Background::start(checkpoints, reserve.clone(), peers, replaced, ring(bell))
+        .map_err(system("start the thread that builds checkpoints"))
+}
+
 /// Starts the threads for connections to other members.
 fn start_links(
     shared: &Shared,
@@ -223,7 +238,7 @@ fn start_links(
         clock: shared.clock,
         made_within: MADE_WITHIN,
         hurry: background.hurry_handle(),
-        ring: Box::new(move || bell.ring()),
+        ring: Box::new(ring(bell)),
     });
     let numbers = (shared.config.cores, shared.identity.lanes);
     peer::start(&shared.members, numbers, logs::salt(), listeners, tls, outgoing)
