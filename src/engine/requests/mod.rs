@@ -158,6 +158,10 @@ impl Engine {
             return self.reads.begin_status(core, id, fx);
         }
         self.reports.requests += 1;
+        // The shard checks this again. But on a follower, only this core is known to have the users that the read waited for.
+        if let (Request::Range(_), Err(refusal)) = (&request, core.control.auth.admit(id.permit)) {
+            return core.answer(id, Err(refusal.into()), fx);
+        }
         if let Request::Slice(slice) = &mut request {
             // Each slice is read from one shard.
             slice.keys = core.control.map.first_piece(&slice.keys);

@@ -171,3 +171,14 @@ fn a_watcher_ends_when_its_client_may_not_read_its_keys_any_more() {
     node.settle();
     assert!(node.watch.last().is_some_and(|(_, response)| response.canceled));
 }
+
+/// The cores of a follower apply a control record one after the other, and a read can wait for it on the first one.
+#[test]
+fn a_read_is_refused_although_the_core_of_its_shard_has_older_users() {
+    let mut node = guarded();
+    let before = Arc::<crate::auth::Store>::default();
+    let permit = before.permit();
+    node.engines[0].core.control.auth = before;
+    let read = Request::Range(pb::RangeRequest { key: "a".into(), ..Default::default() });
+    assert_eq!(node.ask_with(1, permit, read).err(), Some(Refusal::UserEmpty.into()));
+}
