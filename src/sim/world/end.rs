@@ -151,7 +151,8 @@ impl World {
                 self.present().map(|at| self.members[at].order.watermark()).collect();
             let mut cores = self.members.iter().flat_map(|member| &member.cores);
             let is_open = cores.all(|core| core.is_open);
-            let stops = self.members.iter().any(|member| member.stopping.is_some());
+            // A member that has copied a checkpoint restarts at the next tick.
+            let stops = self.members.iter().any(|it| it.stopping.is_some() || it.is_replaced);
             let is_done = self.asked.is_empty() && reached.len() == 1 && is_open && !stops;
             if is_done && self.leader().is_some() {
                 return Ok(());
