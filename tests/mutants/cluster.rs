@@ -315,8 +315,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "two changes of members run at the same time",
         rule: "R15",
         file: "src/engine/members/changes.rs",
-        replace: "if self.running.is_some() {",
-        with: "if false {",
+        replace: "while self.running.is_none()",
+        with: "while true",
     },
     Mutant {
         name: "a removed member ends before the others have logged that",
