@@ -515,9 +515,8 @@ pub const FLAGS: &[Flag] = &[
         "checkpoint-wal-bytes",
         "268435456",
         Form::Count,
-        "Bytes of log after which a checkpoint is made; without this flag, half the size of the last\n\
-         one if that is more. Older logs are then reused. It is also made when new data needs an\n\
-         eighth of the memory.",
+        "Bytes of log after which a checkpoint is made and older logs are reused. If not set, at\n\
+         least half the size of the last one. It is also made when new data needs an eighth of the memory.",
     ),
     own(
         "io",
