@@ -28,8 +28,6 @@ const NAMED_MAX: usize = 128;
 /// Before a file is unmapped, its pages are dropped in steps of this size. A step takes about 0.1 ms.
 const UNMAP_BYTES: usize = 4 << 20;
 
-const PAGE_BYTES: usize = 4096;
-
 /// All mappings with their paths. The signal handler reads it, so it has neither locks nor allocations.
 static NAMED: [Named; NAMED_MAX] = [const { Named::new() }; NAMED_MAX];
 
@@ -123,8 +121,11 @@ impl Image for MappedFile {
     }
 
     fn evict(&self, part: Range<usize>) {
-        // Only whole pages: the last one has other bytes, too.
-        let Some(bytes) = self.map.get(part.start..part.end & !(PAGE_BYTES - 1)) else { return };
+        // SAFETY: it takes a number and returns one.
+        let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+        // Only whole pages: the others have more than this part.
+        let pages = part.start.next_multiple_of(page)..part.end / page * page;
+        let Some(bytes) = self.map.get(pages) else { return };
         // SAFETY: the bytes are mapped and do not change: the kernel reads them again when they are accessed. If this
         // fails, it evicts other pages when it needs memory.
         unsafe { libc::madvise(bytes.as_ptr().cast_mut().cast(), bytes.len(), libc::MADV_PAGEOUT) };
