@@ -515,8 +515,8 @@ pub const FLAGS: &[Flag] = &[
         "checkpoint-wal-bytes",
         "268435456",
         Form::Count,
-        "Bytes of log after which a checkpoint is made and older logs are reused. If not set, at\n\
-         least half the size of the last one. It is also made when new data needs an eighth of the memory.",
+        "A checkpoint is made after this many bytes of log, or when new data needs an eighth of the\n\
+         memory. Without the flag, the log may also grow to half the size of the last checkpoint.",
     ),
     own(
         "io",
