@@ -127,6 +127,15 @@ impl World {
         self.work_until("a member that the quorum needs does not catch up", has_all)
     }
 
+    /// Lets 2.5 s pass without requests and failures.
+    fn be_idle(&mut self) -> Result<(), End> {
+        for _ in 0..25 {
+            self.tick_all(100);
+            self.finish_work()?;
+        }
+        Ok(())
+    }
+
     /// Lets some time pass.
     fn work_for(&mut self, ms: u64) -> Result<(), End> {
         for _ in 0..ms {
@@ -194,10 +203,7 @@ impl World {
         }
         self.was_full = true;
         // Members tell each other once a second whether their disks are full, and some had full ones before.
-        for _ in 0..25 {
-            self.tick_all(100);
-            self.finish_work()?;
-        }
+        self.be_idle()?;
         self.write_until(true)?;
         let leader = self.leader().expect("there is a leader after all work");
         let others = voters.iter().map(|voter| *voter as usize - 1).filter(|at| *at != leader);
@@ -291,6 +297,8 @@ impl World {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
         }
+        // A core that stood still before reports within a second that it runs again.
+        self.be_idle()?;
         let old = self.leader().expect("there is a leader after all work");
         let are_all_slow = self.random.one_in(2);
         let is_replaced = |world: &World| world.leaders().any(|it| it != old);
@@ -369,10 +377,7 @@ impl World {
             }
             // The commit indexes are logged at the second tick without writes. Before, alarms of full disks may end, of which
             // members tell each other once a second.
-            for _ in 0..25 {
-                self.tick_all(100);
-                self.finish_work()?;
-            }
+            self.be_idle()?;
         } else {
             for client in 0..self.clients.len() {
                 let member = self.any_member();
