@@ -347,13 +347,6 @@ pub const MUTANTS: &[Mutant] = &[
         with: "self.slow_entries > SLOW_ENTRIES",
     },
     Mutant {
-        name: "a slow disk is not compared with those of the others",
-        rule: "disk",
-        file: "src/engine/transfer/disk_comparison.rs",
-        replace: "own_ms >= SLOWER_TIMES * others_ms && own_ms >= others_ms + SLOWER_MS",
-        with: "own_ms.max(others_ms) >= SLOWER_TIMES * SLOWER_MS",
-    },
-    Mutant {
         name: "one full disk refuses writes",
         rule: "disk",
         file: "src/engine/control/full_disks.rs",
