@@ -1,15 +1,19 @@
 //! Mutants: changes of the engine that violate one of the rules in `docs/design.md`. The simulation
-//! must find each of them, and no error in the unchanged engine. Each mutant is applied to a copy
-//! of the sources, which is built and run. The text that it replaces must occur exactly once in its
-//! file; a test checks that.
+//! must find each of them. The text that a mutant replaces must occur exactly once in its file, inside
+//! a function; a test checks that.
 //!
-//! Every mutant needs a build, so this is run separately:
-//! `cargo test --test mutants -- --ignored --nocapture`, or for some mutants with
+//! All mutants share one build. In a copy of the sources, the function of each begins with its changed
+//! body, which runs only if the variable `CORED_MUTANT` has the mutant's name (*mutant schemata*: Untch,
+//! Offutt and Harrold, 1993).
+//!
+//! `cargo test --test mutants -- --ignored --nocapture` runs all of them. For some, set
 //! `CORED_MUTANTS='part of a name,part of another'`.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 
 mod cluster;
 mod load;
@@ -17,8 +21,7 @@ mod table;
 
 use table::Mutant;
 
-/// The simulations, each with its mutants. Every mutant must fail within these seeds, and the unchanged engine must
-/// not.
+/// The simulations, each with its mutants. Every mutant must fail within these seeds.
 const SIMULATIONS: [(&[&str], &[Mutant]); 4] = [
     (&["--seeds", "12000"], table::MUTANTS),
     (&["--members", "3", "--seeds", "4000"], cluster::MUTANTS),
@@ -34,141 +37,150 @@ const LEFT_OUT: &[&str] = &[
 
 #[test]
 fn every_mutant_still_applies() {
-    let tree = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for mutant in SIMULATIONS.iter().flat_map(|(_, mutants)| *mutants) {
-        let text = fs::read_to_string(tree.join(mutant.file)).expect("a source file");
-        let changed = replace_once(&text, mutant.replace, mutant.with);
-        assert!(changed.is_some(), "{}: not exactly once in {}", mutant.name, mutant.file);
+    for mutant in all_mutants() {
         assert!(!mutant.rule.is_empty(), "{} breaks no rule", mutant.name);
+        assert_eq!(all_mutants().filter(|other| other.name == mutant.name).count(), 1);
     }
+    changed_sources();
 }
 
 #[test]
-#[ignore = "builds the engine once for each mutant"]
+#[ignore = "builds the engine once more"]
 fn the_simulation_finds_every_mutant() {
     let wanted = std::env::var("CORED_MUTANTS").unwrap_or_default();
-    let tree = Tree::copy();
-    let mut survivors = Vec::new();
     let is_wanted = |mutant: &&Mutant| wanted.split(',').any(|part| mutant.name.contains(part));
+    let program = build();
+    let mut faults = Vec::new();
     for (flags, mutants) in SIMULATIONS {
-        let mut mutants = mutants.iter().filter(is_wanted).peekable();
-        if mutants.peek().is_none() {
-            continue;
-        }
-        // Other tests simulate the unchanged engine, too, but with fewer seeds.
-        let is_whole = wanted.is_empty();
-        let mut before = is_whole.then(|| ("nothing changed", "", tree.run(None, flags)));
-        for mutant in mutants {
-            // The next mutant is built while the one before runs.
-            let next = (mutant.name, mutant.rule, tree.run(Some(mutant), flags));
-            let ended = before.replace(next);
-            survivors.extend(ended.and_then(|(name, rule, run)| judge(name, rule, run)));
-        }
-        survivors.extend(before.and_then(|(name, rule, run)| judge(name, rule, run)));
-    }
-    assert!(survivors.is_empty(), "{}", survivors.join("\n"));
-}
-
-/// Prints the result of a run. Returns an explanation if it is not the expected result.
-fn judge(name: &str, rule: &str, run: Child) -> Option<String> {
-    let Output { status, stdout, .. } = run.wait_with_output().expect("the simulation ends");
-    let said = String::from_utf8_lossy(&stdout);
-    let first = said.lines().next().unwrap_or_default();
-    let short: String = first.chars().take(150).collect();
-    println!("{rule:<4} {name}: {short}");
-    let found = match status.code() {
-        Some(0) => false,
-        Some(1) if first.starts_with("seed ") => true,
-        _ => return Some(format!("{name}: the simulation ended with {status}")),
-    };
-    // The unchanged sources have no rule.
-    match (rule.is_empty(), found) {
-        (true, true) => Some(format!("the tree as it is: {first}")),
-        (false, false) => Some(format!("{name} ({rule}) survives")),
-        _ => None,
-    }
-}
-
-/// A copy of the sources.
-struct Tree {
-    root: PathBuf,
-    target: PathBuf,
-}
-
-impl Tree {
-    fn copy() -> Tree {
-        let from = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let root = scratch.join("mutants");
-        if root.exists() {
-            fs::remove_dir_all(&root).expect("what an earlier run left can go");
-        }
-        for name in ["src", "proto", "wal", "http2", "loadgen", "benches"] {
-            copy_folder(&from.join(name), &root.join(name));
-        }
-        fs::copy(from.join("Cargo.lock"), root.join("Cargo.lock")).expect("a lock file");
-        // The manifest stays unchanged, so that the dependencies need not be built again. Only the
-        // binary gets another name, so that it does not replace the real simulation.
-        let manifest = fs::read_to_string(from.join("Cargo.toml")).expect("a manifest");
-        let manifest = replace_once(&manifest, "name = \"sim\"", "name = \"mutant\"");
-        fs::write(root.join("Cargo.toml"), manifest.expect("the simulation's binary"))
-            .expect("a manifest");
-        fs::rename(root.join("src/bin/sim.rs"), root.join("src/bin/mutant.rs")).expect("a binary");
-        let modules = fs::read_to_string(root.join("src/lib.rs")).expect("the crate's root");
-        let is_left_out = |line: &&str| {
-            let module = line.strip_prefix("pub mod ").and_then(|rest| rest.strip_suffix(';'));
-            module.is_some_and(|module| LEFT_OUT.contains(&module))
-        };
-        let modules: Vec<&str> = modules.lines().filter(|line| !is_left_out(line)).collect();
-        fs::write(root.join("src/lib.rs"), modules.join("\n")).expect("the crate's root");
-        let target = scratch.parent().expect("it lies in the target folder").to_path_buf();
-        Tree { root, target }
-    }
-
-    /// Builds the simulation with a mutant and starts it.
-    fn run(&self, mutant: Option<&Mutant>, flags: &[&str]) -> Child {
-        let program = match mutant {
-            None => self.build("nothing changed"),
-            Some(mutant) => {
-                let file = self.root.join(mutant.file);
-                let original = fs::read_to_string(&file).expect("a source file");
-                let Some(changed) = replace_once(&original, mutant.replace, mutant.with) else {
-                    panic!("{}: not exactly once in {}", mutant.name, mutant.file)
-                };
-                fs::write(&file, changed).expect("a source file");
-                let program = self.build(mutant.name);
-                fs::write(&file, original).expect("a source file");
-                program
+        for Mutant { name, rule, .. } in mutants.iter().filter(is_wanted) {
+            let Some((seed, violation)) = simulate(&program, name, flags) else {
+                println!("{rule:<4} {name}: SURVIVES");
+                faults.push(format!("{name} ({rule}) survives"));
+                continue;
+            };
+            println!("{rule:<4} {name}: seed {seed}: {violation:.150}");
+            // The violation counts only if the mutant has caused it.
+            let alone = [flags, &["--seed", &seed, "--seeds", "1"]].concat();
+            if let Some((_, violation)) = simulate(&program, "", &alone) {
+                faults.push(format!("without a mutant, {alone:?}: {violation}"));
             }
-        };
-        Command::new(program)
-            .args(flags)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the simulation starts")
+        }
     }
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
 
-    /// Builds the simulation. The binary is copied, so that it can run during the next build.
-    fn build(&self, name: &str) -> PathBuf {
-        let output = Command::new(env!("CARGO"))
-            .args(["build", "--quiet", "--offline", "--workspace", "--features", "sim"])
-            .args(["--bin", "mutant"])
-            .current_dir(&self.root)
-            .env("CARGO_TARGET_DIR", &self.target)
-            .env("CARGO_INCREMENTAL", "1")
-            .output()
-            .expect("cargo runs");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{name} does not build:\n{said}");
-        let program = self.root.join(name.replace(' ', "-"));
-        fs::copy(self.target.join("debug/mutant"), &program).expect("cargo made it");
-        program
+fn all_mutants() -> impl Iterator<Item = &'static Mutant> {
+    SIMULATIONS.iter().flat_map(|(_, mutants)| *mutants)
+}
+
+/// Runs the simulation with the mutant of this name. Returns the first seed that fails, and its violation.
+fn simulate(program: &Path, name: &str, flags: &[&str]) -> Option<(String, String)> {
+    let output = Command::new(program).args(flags).env("CORED_MUTANT", name).output();
+    let Output { status, stdout, .. } = output.expect("the simulation starts");
+    let said = String::from_utf8_lossy(&stdout);
+    let failed = said.lines().next().and_then(|line| line.strip_prefix("seed ")?.split_once(": "));
+    match (status.code(), failed) {
+        (Some(0), _) => None,
+        (Some(1), Some((seed, violation))) => Some((seed.into(), violation.into())),
+        _ => panic!("{name}: the simulation ended with {status}"),
     }
 }
 
-fn replace_once(text: &str, from: &str, to: &str) -> Option<String> {
-    (text.matches(from).count() == 1).then(|| text.replacen(from, to, 1))
+/// The new text of each file that has mutants, by its path.
+fn changed_sources() -> BTreeMap<&'static str, String> {
+    let tree = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut files: BTreeMap<&str, Vec<(usize, &Mutant)>> = BTreeMap::new();
+    for (number, mutant) in all_mutants().enumerate() {
+        files.entry(mutant.file).or_default().push((number, mutant));
+    }
+    let change = |(file, mutants): (&'static str, Vec<(usize, &Mutant)>)| {
+        let mut text = fs::read_to_string(tree.join(file)).expect("a source file");
+        let branches = mutants.iter().map(|(number, mutant)| branch(&text, *number, mutant));
+        let mut branches: Vec<(usize, String)> = branches.collect();
+        // From the end, so that the other offsets stay valid.
+        branches.sort();
+        branches.iter().rev().for_each(|(offset, branch)| text.insert_str(*offset, branch));
+        (file, text)
+    };
+    files.into_iter().map(change).collect()
+}
+
+/// The statement that runs the changed body of a mutant's function, and the offset in `text` at which it belongs.
+fn branch(text: &str, number: usize, mutant: &Mutant) -> (usize, String) {
+    let Mutant { name, file, replace, with, .. } = mutant;
+    assert_eq!(text.matches(replace).count(), 1, "{name}: not exactly once in {file}");
+    let start = text.find(replace).expect("it occurs once");
+    let body = enclosing_body(text, start..start + replace.len());
+    let body = body.unwrap_or_else(|| panic!("{name}: not inside a function of {file}"));
+    let changed = text[body.clone()].replacen(replace, with, 1);
+    (body.start, format!("if *crate::MUTANT == Some({number}) {{ return {{\n{changed}}}; }}\n"))
+}
+
+/// The lines between the braces of the outermost function that contains `inner`. It relies on the indentation of rustfmt.
+fn enclosing_body(text: &str, inner: Range<usize>) -> Option<Range<usize>> {
+    text.match_indices("fn ").find_map(|(at, _)| {
+        let line = &text[text[..at].rfind('\n').map_or(0, |end| end + 1)..at];
+        let visibility = line.trim_start();
+        let indentation = &line[..line.len() - visibility.len()];
+        let start = at + text[at..].find("{\n")? + 2;
+        let end = start + text[start..].find(&format!("\n{indentation}}}\n"))? + 1;
+        let is_function = visibility.is_empty() || visibility.starts_with("pub");
+        (is_function && start <= inner.start && inner.end <= end).then_some(start..end)
+    })
+}
+
+/// The root of the crate without the modules in [`LEFT_OUT`], and with the number of the chosen mutant.
+fn changed_root(text: &str) -> String {
+    let is_left_out = |line: &&str| {
+        let module = line.strip_prefix("pub mod ").and_then(|rest| rest.strip_suffix(';'));
+        module.is_some_and(|module| LEFT_OUT.contains(&module))
+    };
+    let lines: Vec<&str> = text.lines().filter(|line| !is_left_out(line)).collect();
+    let names: Vec<&str> = all_mutants().map(|mutant| mutant.name).collect();
+    format!(
+        "{}
+        static MUTANT: std::sync::LazyLock<Option<usize>> = std::sync::LazyLock::new(|| {{
+            let chosen = std::env::var(\"CORED_MUTANT\").ok()?;
+            {names:?}.iter().position(|name| *name == chosen)
+        }});",
+        lines.join("\n")
+    )
+}
+
+/// Builds the simulation with all mutants from a copy of the sources, and returns its path.
+fn build() -> PathBuf {
+    let from = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let root = scratch.join("mutants");
+    if root.exists() {
+        fs::remove_dir_all(&root).expect("what an earlier run left can go");
+    }
+    for name in ["src", "proto", "wal", "http2", "loadgen", "benches"] {
+        copy_folder(&from.join(name), &root.join(name));
+    }
+    let read = |file| fs::read_to_string(from.join(file)).expect("a file of the sources");
+    let mut files = changed_sources();
+    files.insert("src/lib.rs", changed_root(&read("src/lib.rs")));
+    files.insert("Cargo.lock", read("Cargo.lock"));
+    // The manifest stays unchanged, so that the dependencies need not be built again. Only the
+    // binary gets another name, so that it does not replace the real simulation.
+    let manifest = read("Cargo.toml").replace("name = \"sim\"", "name = \"mutant\"");
+    files.insert("Cargo.toml", manifest);
+    fs::rename(root.join("src/bin/sim.rs"), root.join("src/bin/mutant.rs")).expect("a binary");
+    for (file, text) in files {
+        fs::write(root.join(file), text).expect("a file of the copy");
+    }
+    let target = scratch.parent().expect("it lies in the target folder");
+    let output = Command::new(env!("CARGO"))
+        .args(["build", "--quiet", "--offline", "--workspace", "--features", "sim"])
+        .args(["--bin", "mutant"])
+        .current_dir(&root)
+        .env("CARGO_TARGET_DIR", target)
+        .output()
+        .expect("cargo runs");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "the mutants do not build:\n{said}");
+    target.join("debug/mutant")
 }
 
 fn copy_folder(from: &Path, to: &Path) {
