@@ -2,6 +2,8 @@
 //! revision. That gives the same answer as an evaluation in one step, but it needs no latches, and long ranges are read
 //! in slices. So even the longest answer needs little memory, and other clients are served in between. And a member
 //! without a leader can answer serializable transactions.
+//!
+//! This file only fetches the rows. [`txn`] evaluates the compares and chooses the branch, as for all transactions.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -24,7 +26,7 @@ use crate::auth::Permit;
 use crate::keys::Revision;
 use crate::order::Pin;
 use crate::request::{Error, LongRange, RangeReply, Reply, Request};
-use crate::txn::{self, Refusal, cost};
+use crate::txn::{self, Refusal, Verdict, Verdicts, cost};
 
 /// Short ranges are kept in memory until the answer is sent, up to this size together. The others are read twice, like
 /// long ones.
@@ -38,7 +40,7 @@ const RESPONSE_RANGE: u8 = 1 << 3 | WireType::LengthDelimited as u8;
 /// Transactions with a negative revision are refused elsewhere.
 pub(super) fn is_read_here(txn: &pb::TxnRequest) -> bool {
     let ops = || txn.success.iter().chain(&txn.failure);
-    let ranges = || ops().filter_map(|op| as_range(op));
+    let ranges = || ops().filter_map(|op| as_range(op.request.as_ref()?));
     cost::only_reads(txn)
         && ranges().all(|range| range.revision >= 0)
         && (cost::is_serializable(txn)
@@ -46,9 +48,9 @@ pub(super) fn is_read_here(txn: &pb::TxnRequest) -> bool {
             || txn.compare.iter().any(|compare| !compare.range_end.is_empty()))
 }
 
-fn as_range(op: &pb::RequestOp) -> Option<&pb::RangeRequest> {
-    match &op.request {
-        Some(Op::RequestRange(range)) => Some(range),
+fn as_range(op: &Op) -> Option<&pb::RangeRequest> {
+    match op {
+        Op::RequestRange(range) => Some(range),
         _ => None,
     }
 }
@@ -125,22 +127,20 @@ impl Api {
         txn: &pb::TxnRequest,
         held: &mut Held,
     ) -> Result<Option<Parts>, Status> {
-        let mut succeeded = true;
+        let mut verdicts = Verdicts::default();
         for compare in &txn.compare {
-            match self.compare_at(at, compare, held).await? {
-                Some(true) => {}
-                Some(false) => {
-                    succeeded = false;
-                    break;
-                }
-                None => return Ok(None),
+            let Some(verdict) = self.compare_at(at, compare, held).await? else { return Ok(None) };
+            *verdicts.of(compare) = verdict;
+            if !verdict.holds(compare) {
+                break;
             }
         }
+        let plan = verdicts.choose(txn);
+        let succeeded = plan.succeeded();
         let header = Some(self.queue.header(at.revision.0));
         let mut parts = Parts::default();
         parts.bytes(encode(&pb::TxnResponse { header, succeeded, responses: Vec::new() }));
-        let ops = if succeeded { &txn.success } else { &txn.failure };
-        for range in ops.iter().filter_map(as_range) {
+        for range in plan.operations(txn).into_iter().filter_map(as_range) {
             if range.revision > at.revision.0 {
                 return Err(Error::from(Refusal::FutureRevision).into());
             }
@@ -166,35 +166,31 @@ impl Api {
         }
     }
 
-    /// Whether a compare holds; `None` if the revision was compacted.
+    /// Reads the rows of a compare; `None` if the revision was compacted.
     async fn compare_at(
         &self,
         at: &At,
         compare: &pb::Compare,
         held: &mut Held,
-    ) -> Result<Option<bool>, Status> {
+    ) -> Result<Option<Verdict>, Status> {
         let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
-        let holds = |kvs: &[u8]| {
+        let mut verdict = Verdict::default();
+        let mut add = |kvs: &[u8]| {
             let rows = pb::RangeResponse::decode(kvs).expect("encoded by a shard of this member");
-            let mut versions = rows.kvs.iter().map(txn::version_of);
-            let all = versions.all(|row| txn::row_holds(compare, Some(&row)));
-            (!rows.kvs.is_empty(), all)
+            rows.kvs.iter().all(|kv| verdict.add(compare, &txn::version_of(kv)))
         };
-        let (mut any, mut all) = (false, true);
         match self.range_at(at, &range).await? {
             None => return Ok(None),
-            Some(Reply::Range(reply)) => (any, all) = holds(&reply.kvs),
+            Some(Reply::Range(reply)) => _ = add(&reply.kvs),
             Some(Reply::LongRange(range)) => {
                 let mut rows = Rows::with(&self.queue, range, std::mem::take(held));
-                while all && let Some(kvs) = rows.next().await? {
-                    (any, all) = holds(&kvs);
-                }
+                while rows.next().await?.is_some_and(|kvs| add(&kvs)) {}
                 *held = rows.into_held();
             }
             Some(other) => unreachable!("{other:?} answers no range"),
         }
-        Ok(Some(if any { all } else { txn::row_holds(compare, None) }))
+        Ok(Some(verdict))
     }
 
     async fn add_range(

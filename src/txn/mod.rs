@@ -4,6 +4,7 @@
 //! also nested ones, read the state before the transaction) and checks their operations. [`execute`] cannot
 //! fail. [`State`] is the data: one shard, or rows that were gathered from several.
 
+mod compare;
 pub mod cost;
 mod duplicates;
 mod footprint;
@@ -11,17 +12,16 @@ pub mod gathered;
 pub mod reads;
 mod select;
 
+pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
 pub use footprint::Footprint;
 pub use select::{Selection, row_bytes, shown, version_of};
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
-use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use pb::response_op::Response;
@@ -111,6 +111,26 @@ pub struct Plan {
     path: Vec<bool>,
 }
 
+impl Plan {
+    /// Whether the success branch of the outermost transaction runs.
+    #[must_use]
+    pub fn succeeded(&self) -> bool {
+        self.path[0]
+    }
+
+    /// The operations that run, in the order of execution. Nested transactions count as their operations.
+    #[must_use]
+    pub fn operations<'a>(&self, txn: &'a pb::TxnRequest) -> Vec<&'a Request> {
+        let mut operations = Vec::new();
+        for_each_operation(txn, &mut self.path.iter(), &mut |operation| {
+            operations.push(operation);
+            Ok(())
+        })
+        .expect("no operation was refused");
+        operations
+    }
+}
+
 /// Chooses the branches and checks their operations.
 ///
 /// # Errors
@@ -122,7 +142,7 @@ pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, Refusal> {
 }
 
 /// Chooses the branches. `holds` evaluates a compare.
-pub fn choose(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool) -> Plan {
+fn choose(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool) -> Plan {
     let mut path = Vec::new();
     add_choices(txn, holds, &mut path);
     Plan { path }
@@ -196,80 +216,12 @@ fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// Whether every key in the compared range satisfies the comparison. A range without keys is compared like
-/// one missing key: its numbers are 0, and every comparison of its value is false.
+/// Whether a compare holds in `state`.
 fn holds(state: &impl State, compare: &pb::Compare) -> bool {
     let range = KeyRange::from_request(&compare.key, &compare.range_end);
-    let all = all_hold(compare, |visit| state.scan(&range, None, visit));
-    all.unwrap_or_else(|| row_holds(compare, None))
-}
-
-/// Whether all rows that `scan` visits satisfy the comparison; `None` if there are no rows.
-fn all_hold<'a>(
-    compare: &pb::Compare,
-    scan: impl FnOnce(&mut dyn FnMut(VersionRef<'a>) -> bool),
-) -> Option<bool> {
-    let mut all = None;
-    scan(&mut |row| {
-        let holds = row_holds(compare, Some(&row));
-        all = Some(holds);
-        holds
-    });
-    all
-}
-
-/// Whether a key, or a missing key (`None`), satisfies a comparison. As in etcd, an unknown target is equal to
-/// every value, and an unknown result is always satisfied.
-#[must_use]
-pub fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
-    let union = compare.target_union.as_ref();
-    let number = |mine: fn(&VersionRef<'_>) -> i64, theirs: Option<i64>| {
-        row.map_or(0, mine).cmp(&theirs.unwrap_or(0))
-    };
-    let ordering = match CompareTarget::try_from(compare.target) {
-        Ok(CompareTarget::Value) => match (row, union) {
-            (None, _) => return false,
-            (Some(row), Some(TargetUnion::Value(value))) => row.value.cmp(value.as_ref()),
-            // If the request has no value, it is empty, as a missing number is 0.
-            (Some(row), _) => row.value.cmp(&[]),
-        },
-        Ok(CompareTarget::Version) => number(
-            |row| row.version,
-            match union {
-                Some(TargetUnion::Version(version)) => Some(*version),
-                _ => None,
-            },
-        ),
-        Ok(CompareTarget::Create) => number(
-            |row| row.create.0,
-            match union {
-                Some(TargetUnion::CreateRevision(revision)) => Some(*revision),
-                _ => None,
-            },
-        ),
-        Ok(CompareTarget::Mod) => number(
-            |row| row.modified.0,
-            match union {
-                Some(TargetUnion::ModRevision(revision)) => Some(*revision),
-                _ => None,
-            },
-        ),
-        Ok(CompareTarget::Lease) => number(
-            |row| row.lease.0,
-            match union {
-                Some(TargetUnion::Lease(lease)) => Some(*lease),
-                _ => None,
-            },
-        ),
-        Err(_) => Ordering::Equal,
-    };
-    match CompareResult::try_from(compare.result) {
-        Ok(CompareResult::Equal) => ordering.is_eq(),
-        Ok(CompareResult::NotEqual) => ordering.is_ne(),
-        Ok(CompareResult::Greater) => ordering.is_gt(),
-        Ok(CompareResult::Less) => ordering.is_lt(),
-        Err(_) => true,
-    }
+    let mut verdict = Verdict::default();
+    state.scan(&range, None, &mut |row| verdict.add(compare, &row));
+    verdict.holds(compare)
 }
 
 /// Checks whether a put can run on `state`.
@@ -289,10 +241,10 @@ pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), Refusal
 
 /// Calls `each` with the operations of the chosen branches, in the order of execution, until it returns an
 /// error. Nested transactions count as their operations.
-fn for_each_operation(
-    txn: &pb::TxnRequest,
+fn for_each_operation<'a>(
+    txn: &'a pb::TxnRequest,
     path: &mut std::slice::Iter<'_, bool>,
-    each: &mut dyn FnMut(&Request) -> Result<(), Refusal>,
+    each: &mut dyn FnMut(&'a Request) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
     let succeeded = *path.next().expect("one choice for each transaction");
     for op in branch(txn, succeeded) {

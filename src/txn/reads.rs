@@ -8,7 +8,6 @@
 //! A shard gets the rows of the shards before it. So it knows how many rows a limit still allows, and only rows are
 //! copied that can be in the answer.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +16,7 @@ use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
 use super::gathered::{Gathered, OwnedRow, version};
-use super::{Footprint, Plan, REPEATED_KEYS_MAX, Refusal, Selection, deletes_too_much};
+use super::{Footprint, Plan, REPEATED_KEYS_MAX, Refusal, Selection, Verdicts, deletes_too_much};
 use crate::keys::set::KeySet;
 use crate::keys::{KeyRange, Revision};
 use crate::mvcc::{Store, VersionRef};
@@ -30,8 +29,8 @@ pub const READ_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 1 << 20 
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
     txn: Arc<pb::TxnRequest>,
-    /// The compares whose ranges have keys, and whether all of these keys satisfy them.
-    compared: HashMap<pb::Compare, bool>,
+    /// What the shards have found for the compares.
+    verdicts: Verdicts,
     /// The branches that run; `None` until all shards have evaluated the compares.
     plan: Option<Plan>,
     /// One for each operation of these branches, in the order of execution.
@@ -82,16 +81,9 @@ impl TxnReads {
         if self.plan.is_some() {
             return false;
         }
-        let plan = super::choose(&self.txn, &|compare| {
-            let all = self.compared.get(compare).copied();
-            all.unwrap_or_else(|| super::row_holds(compare, None))
-        });
-        let mut reads = Vec::new();
-        super::for_each_operation(&self.txn, &mut plan.path.iter(), &mut |operation| {
-            reads.push(OperationRead::of(operation));
-            Ok(())
-        })
-        .expect("no operation was refused");
+        let plan = self.verdicts.choose(&self.txn);
+        let operations = plan.operations(&self.txn);
+        let mut reads: Vec<_> = operations.into_iter().map(OperationRead::of).collect();
         // A row without its value would be sorted as if the value was empty.
         if reads.iter().any(|read| read.request.sort_target() == SortTarget::Value) {
             reads.iter_mut().for_each(|read| read.request.keys_only = false);
@@ -116,14 +108,11 @@ impl TxnReads {
     }
 
     fn compare(&mut self, store: &Store, owned: &[KeyRange]) {
-        let compared = &mut self.compared;
         for_each_compare(&self.txn, &mut |compare| {
             let keys = KeyRange::from_request(&compare.key, &compare.range_end);
+            let verdict = self.verdicts.of(compare);
             for part in within(&keys, owned) {
-                let hold = super::all_hold(compare, |visit| store.scan(&part, None, visit));
-                if let Some(hold) = hold {
-                    *compared.entry(compare.clone()).or_insert(true) &= hold;
-                }
+                store.scan(&part, None, &mut |row| verdict.add(compare, &row));
             }
         });
     }

@@ -1,6 +1,8 @@
 use bytes::Bytes;
 
 use super::gathered::{Gathered, OwnedRow};
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+
 use super::*;
 
 fn state(keys: &[(&str, &str)]) -> Gathered {
