@@ -392,7 +392,7 @@ impl Coordinator {
 
     /// Does what the coordinator must do from time to time. `lags` is whether this member lacks much of what the leader has.
     pub(super) fn tick(&mut self, core: &mut Core, lags: bool, fx: &mut Effects) {
-        if core.is_stopping {
+        if core.is_stopping() {
             return self.checkpoint.stop_tick(core);
         }
         self.silent_cores.tick(core, fx);

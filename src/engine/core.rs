@@ -33,29 +33,31 @@ pub(super) enum EpochRole {
     Leaving(u64),
 }
 
+/// What a core can answer after a start. It never goes back.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Readiness {
+    /// Nothing from its own data, which may be older than what it has shown before.
+    Starting,
+    /// The member has installed everything that its logs prove to be committed.
+    Restored,
+    /// The drive loop was told that this core can serve clients.
+    Open,
+}
+
 /// Messages that wait on this core.
 #[derive(Default)]
-pub(super) struct Mailbox {
+struct Mailbox {
     /// Messages of this core to itself.
-    pub(super) local: VecDeque<Message>,
+    local: VecDeque<Message>,
     /// Messages that must be sent after the events of this turn (R11).
-    pub(super) after_events: Vec<(CoreId, Message)>,
+    after_events: Vec<(CoreId, Message)>,
     /// Messages that wait for a newer range map, each with the version that it needs.
-    pub(super) awaiting_map: Vec<(u64, Message)>,
+    awaiting_map: Vec<(u64, Message)>,
     /// Messages of an epoch that has not begun on this core yet.
-    pub(super) early: Vec<(CoreId, CoreMessage)>,
+    early: Vec<(CoreId, CoreMessage)>,
 }
 
-impl Mailbox {
-    /// Removes the messages that belong to the epoch that has ended.
-    pub(super) fn leave(&mut self) {
-        self.awaiting_map.retain(|(_, message)| !message.is_of_epoch());
-        self.local.retain(|message| !message.is_of_epoch());
-        self.after_events.retain(|(_, message)| !message.is_of_epoch());
-    }
-}
-
-/// See the module's documentation.
+/// See the module's documentation. Fields that change by a rule are private, and their methods tell the rule.
 pub(super) struct Core {
     pub(super) id: CoreId,
     /// Number of cores.
@@ -70,31 +72,27 @@ pub(super) struct Core {
     pub(super) releases: BTreeMap<u64, Release>,
     /// While this member leads: members that lack much in the lanes of a core, by core. The coordinator knows this of all
     /// cores, the others only of themselves.
-    pub(super) behind: BTreeMap<CoreId, BTreeSet<u64>>,
-    pub(super) role: EpochRole,
+    behind: BTreeMap<CoreId, BTreeSet<u64>>,
+    role: EpochRole,
     /// The newest epoch that has ended, as far as this core knows.
-    pub(super) ended: u64,
+    ended: u64,
     /// This core's copy of the control state (R13).
     pub(super) control: ControlState,
     /// The lanes of this core with their shards, in ascending order.
     pub(super) lanes: Vec<LaneState>,
     pub(super) answers: Answers,
     pub(super) waiting: Waiting,
-    pub(super) mailbox: Mailbox,
+    mailbox: Mailbox,
     /// The events of this turn, for the cores whose clients watch the keys.
     pub(super) outgoing: Outgoing,
     next_operation: u64,
     pub(super) now_ms: u64,
-    /// Whether the drive loop was told that this core can serve clients. It stays true.
-    pub(super) is_open: bool,
-    /// Whether this member has installed everything that its logs prove to be committed. It stays true.
-    pub(super) is_restored: bool,
-    pub(super) is_stopping: bool,
+    readiness: Readiness,
+    is_stopping: bool,
     /// Why this member has just given the lead up, or no longer follows the leader. For the log.
-    pub(super) lead_ends: Option<&'static str>,
+    lead_ends: Option<&'static str>,
     wants_turn: bool,
-    /// The watermark at the beginning of this turn. Watchers get the events up to it (R11).
-    pub(super) turn_watermark: Revision,
+    turn_watermark: Revision,
 }
 
 impl Core {
@@ -126,8 +124,7 @@ impl Core {
             outgoing: Outgoing::default(),
             next_operation: 1,
             now_ms: 0,
-            is_open: false,
-            is_restored: false,
+            readiness: Readiness::Starting,
             is_stopping: false,
             lead_ends: None,
             wants_turn: true,
@@ -153,6 +150,11 @@ impl Core {
         self.wants_turn = false;
     }
 
+    /// The watermark at the beginning of this turn. Watchers get the events up to it (R11).
+    pub(super) fn turn_watermark(&self) -> Revision {
+        self.turn_watermark
+    }
+
     /// There is work left, so the next turn begins at once, even without an input.
     pub(super) fn want_turn(&mut self) {
         self.wants_turn = true;
@@ -164,6 +166,35 @@ impl Core {
 
     pub(super) fn wants_turn(&self) -> bool {
         self.wants_turn
+    }
+
+    /// Whether this member has installed everything that its logs prove to be committed. It stays true.
+    pub(super) fn is_restored(&self) -> bool {
+        self.readiness >= Readiness::Restored
+    }
+
+    pub(super) fn note_restored(&mut self) {
+        self.readiness = self.readiness.max(Readiness::Restored);
+    }
+
+    /// Whether this core serves clients. It stays true.
+    pub(super) fn is_open(&self) -> bool {
+        self.readiness == Readiness::Open
+    }
+
+    /// Tells the drive loop that this core can serve clients.
+    pub(super) fn open(&mut self, fx: &mut Effects) {
+        self.readiness = Readiness::Open;
+        fx.serves = true;
+    }
+
+    /// Whether the member was told to stop. It stays true.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.is_stopping = true;
     }
 
     /// On the coordinator: steps down in lane 0, which ends the epoch (R6). A `successor` stands for election at once. The
@@ -183,10 +214,68 @@ impl Core {
         self.want_turn();
     }
 
+    /// Notes for the log why this member has just given the lead up, or no longer follows the leader.
+    pub(super) fn note_why_lead_ends(&mut self, reason: &'static str) {
+        self.lead_ends = Some(reason);
+    }
+
+    pub(super) fn take_why_lead_ends(&mut self) -> Option<&'static str> {
+        self.lead_ends.take()
+    }
+
+    /// Notes the members that lack much in the lanes of `core`. Returns whether that is news.
+    pub(super) fn note_behind(&mut self, core: CoreId, members: &BTreeSet<u64>) -> bool {
+        self.behind.insert(core, members.clone()).as_ref() != Some(members)
+    }
+
     /// On the coordinator of the leader: whether a member has nearly all entries of all lanes.
     pub(super) fn has_caught_up(&self, member: u64) -> bool {
         self.lanes[0].group.has_caught_up(member)
             && !self.behind.values().any(|behind| behind.contains(&member))
+    }
+
+    pub(super) fn role(&self) -> EpochRole {
+        self.role
+    }
+
+    /// Begins to serve as part of the leader of `epoch`.
+    pub(super) fn lead(&mut self, epoch: u64) {
+        self.role = EpochRole::Leading(epoch);
+        self.lanes.iter_mut().for_each(|state| state.proposals.begin());
+        self.want_turn();
+    }
+
+    /// Leaves `epoch`, and removes the requests and messages that belong to it (R6).
+    pub(super) fn leave(&mut self, epoch: u64) {
+        self.role = EpochRole::Leaving(epoch);
+        self.answers.leave();
+        self.waiting.leave();
+        self.behind.clear();
+        let Mailbox { local, after_events, awaiting_map, early: _ } = &mut self.mailbox;
+        awaiting_map.retain(|(_, message)| !message.is_of_epoch());
+        local.retain(|message| !message.is_of_epoch());
+        after_events.retain(|(_, message)| !message.is_of_epoch());
+        self.lanes.iter_mut().for_each(LaneState::leave);
+    }
+
+    /// Begins to follow, after all cores have left the epoch.
+    pub(super) fn follow(&mut self) {
+        self.role = EpochRole::Following;
+        self.want_turn();
+    }
+
+    /// Whether this core knows that `epoch`, or a later one, has ended.
+    pub(super) fn has_ended(&self, epoch: u64) -> bool {
+        epoch <= self.ended
+    }
+
+    pub(super) fn note_ended(&mut self, epoch: u64) {
+        self.ended = self.ended.max(epoch);
+    }
+
+    /// Whether this core installs what another member, or an earlier epoch, has written.
+    pub(super) fn follows(&self) -> bool {
+        self.role == EpochRole::Following
     }
 
     /// Whether this core serves as part of the leader.
@@ -285,6 +374,49 @@ impl Core {
         fx.mesh.push((to, CoreMessage { epoch: self.epoch(), message: message.into() }));
     }
 
+    /// As [`Core::send`], but another core gets the message after the events of this turn (R11).
+    pub(super) fn send_after_events(&mut self, to: CoreId, message: impl Into<Message>) {
+        if to == self.id {
+            self.mailbox.local.push_back(message.into());
+        } else {
+            self.mailbox.after_events.push((to, message.into()));
+        }
+    }
+
+    /// The events of this turn are sent: sends the messages that waited for that.
+    pub(super) fn events_sent(&mut self, fx: &mut Effects) {
+        for (core, message) in std::mem::take(&mut self.mailbox.after_events) {
+            self.post(core, message, fx);
+        }
+    }
+
+    /// The next message of this core to itself.
+    pub(super) fn next_local(&mut self) -> Option<Message> {
+        self.mailbox.local.pop_front()
+    }
+
+    /// Whether no message is left that a turn must process or send.
+    #[cfg(any(test, feature = "sim"))]
+    pub(super) fn has_sent_all(&self) -> bool {
+        self.mailbox.local.is_empty() && self.mailbox.after_events.is_empty()
+    }
+
+    /// Returns a message of another core, if it can be processed now. One that belongs to an epoch is dropped if that
+    /// epoch has ended, and kept for [`Core::take_early`] if it has not begun here yet.
+    pub(super) fn accept(&mut self, from: CoreId, message: CoreMessage) -> Option<Message> {
+        if !message.message.is_of_epoch() || message.epoch == self.epoch() {
+            return Some(message.message);
+        }
+        if message.epoch > self.epoch() && !self.has_ended(message.epoch) {
+            self.mailbox.early.push((from, message));
+        }
+        None
+    }
+
+    pub(super) fn take_early(&mut self) -> Vec<(CoreId, CoreMessage)> {
+        std::mem::take(&mut self.mailbox.early)
+    }
+
     /// Processes `message` again when this core's range map has reached `version`.
     pub(super) fn when_map(&mut self, version: u64, message: impl Into<Message>) {
         let message = message.into();
@@ -292,6 +424,13 @@ impl Core {
             self.mailbox.awaiting_map.push((version, message));
         } else {
             self.mailbox.local.push_back(message);
+        }
+    }
+
+    /// Releases the messages that waited for the range map that this core has now.
+    pub(super) fn release_awaiting_map(&mut self) {
+        for (version, message) in std::mem::take(&mut self.mailbox.awaiting_map) {
+            self.when_map(version, message);
         }
     }
 

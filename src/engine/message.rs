@@ -114,22 +114,16 @@ impl Message {
 }
 
 impl Engine {
-    /// Processes a message of another core. A message that belongs to an epoch is dropped if that
-    /// epoch has ended, and kept if it has not begun here yet.
+    /// Processes a message of another core.
     pub(super) fn core_message(&mut self, from: CoreId, message: CoreMessage, fx: &mut Effects) {
-        let core = &mut self.core;
-        if message.message.is_of_epoch() && message.epoch != core.epoch() {
-            if message.epoch > core.epoch().max(core.ended) {
-                core.mailbox.early.push((from, message));
-            }
-            return;
+        if let Some(message) = self.core.accept(from, message) {
+            self.message(from, message, fx);
         }
-        self.message(from, message.message, fx);
     }
 
     /// Processes the messages of this core to itself.
     pub(super) fn run_local(&mut self, fx: &mut Effects) {
-        while let Some(message) = self.core.mailbox.local.pop_front() {
+        while let Some(message) = self.core.next_local() {
             self.message(self.core.id, message, fx);
         }
     }

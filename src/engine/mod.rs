@@ -274,12 +274,10 @@ impl Engine {
         }
         self.watches.advance(&mut self.core, &mut self.reads, fx);
         self.run_local(fx);
-        if self.core.is_stopping && self.is_finished() {
+        if self.core.is_stopping() && self.is_finished() {
             self.log.end(&mut self.core, fx);
         }
-        for (core, message) in std::mem::take(&mut self.core.mailbox.after_events) {
-            self.core.post(core, message, fx);
-        }
+        self.core.events_sent(fx);
         self.reports.usage(&self.core);
         // `Watches::advance` has changed which revision the watchers wait for, and the watermark may
         // have reached it already. Reads of keys that have just arrived here may wait, too.
@@ -358,7 +356,7 @@ impl Engine {
 
     /// Whether only the last commit indexes may be missing in the log.
     fn is_finished(&self) -> bool {
-        self.core.is_stopping
+        self.core.is_stopping()
             && self.core.lanes.iter().all(LaneState::is_quiet)
             && self.transactions.is_empty()
             && self.core.waiting.answers() == 0
@@ -392,7 +390,7 @@ impl Engine {
             assert!(core.leads() || is_quiet, "only a leader takes revisions");
         }
         core.waiting.check();
-        assert!(core.mailbox.local.is_empty() && core.mailbox.after_events.is_empty());
+        assert!(core.has_sent_all());
     }
 
     /// Calls `act` with the coordinator, for what only the core of lane 0 gets.
@@ -421,7 +419,7 @@ impl Engine {
 
     /// Finishes revisions (R2), publishes the watermark, and wakes the cores that wait for it.
     fn publish(&mut self, fx: &mut Effects) -> Revision {
-        let watermark = match self.core.role {
+        let watermark = match self.core.role() {
             EpochRole::Leaving(_) => return self.core.order.watermark(),
             EpochRole::Following => self.publish_installed(fx),
             EpochRole::Leading(_) => {
@@ -529,7 +527,7 @@ impl Engine {
     }
 
     fn stop(&mut self, fx: &mut Effects) {
-        self.core.is_stopping = true;
+        self.core.stop();
         self.backpressure.limit(&mut self.core, None);
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.stop(&mut self.core);

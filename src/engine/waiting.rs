@@ -145,7 +145,8 @@ impl Engine {
         let awaited = here.into_iter().chain(watches).chain(frontier).min();
         core.order.await_from(core.id, awaited);
         let watermark = core.order.watermark();
-        if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark) {
+        if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark())
+        {
             // The hub gets only the watermark of the beginning of a turn, so it needs another turn.
             core.want_turn();
         }

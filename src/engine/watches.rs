@@ -79,7 +79,7 @@ impl Watches {
         input: WatchInput,
         fx: &mut Effects,
     ) {
-        if !core.is_open {
+        if !core.is_open() {
             // This core does not know the current revision yet.
             if let WatchInput::Close = input {
                 return self.early.retain(|(other, _)| *other != stream);
@@ -119,14 +119,13 @@ impl Watches {
         self.carry_out(core, reads, actions, fx);
     }
 
-    /// Tells the drive loop that this core can serve clients, and processes the watch streams that
+    /// Opens this core for clients, and processes the watch streams that
     /// waited for that. Only the first call has an effect.
     pub(super) fn open(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
-        if std::mem::replace(&mut core.is_open, true) {
+        if core.is_open() {
             return;
         }
-        core.is_restored = true;
-        fx.serves = true;
+        core.open(fx);
         for (stream, input) in std::mem::take(&mut self.early) {
             self.input(core, reads, stream, input, fx);
         }
@@ -135,11 +134,11 @@ impl Watches {
     /// Sends the events up to the watermark of the beginning of this turn. All of them were in this
     /// core's queue by then (R11).
     pub(super) fn advance(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
-        if !core.is_open {
+        if !core.is_open() {
             return;
         }
         self.hub.set_term(core.term());
-        let now = hub_now(core, core.turn_watermark);
+        let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
         self.hub.advance(now, &mut actions);
         self.carry_out(core, reads, actions, fx);

@@ -87,10 +87,10 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "nothing is in flight any more when an epoch ends",
         rule: "R6",
-        file: "src/engine/epoch/steps.rs",
-        replace: "core.lanes.iter_mut().for_each(LaneState::leave);",
-        with: "core.lanes.iter_mut().for_each(LaneState::leave);
-        core.lanes.iter().for_each(|state| core.order.hold(state.lane(), None));",
+        file: "src/engine/core.rs",
+        replace: "self.lanes.iter_mut().for_each(LaneState::leave);",
+        with: "self.lanes.iter_mut().for_each(LaneState::leave);
+        self.lanes.iter().for_each(|state| self.order.hold(state.lane(), None));",
     },
     Mutant {
         name: "shards keep what lies above the watermark when an epoch ends",

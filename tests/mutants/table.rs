@@ -254,16 +254,14 @@ pub const MUTANTS: &[Mutant] = &[
         rule: "R11",
         file: "src/engine/mod.rs",
         replace: "self.continue_long_work(fx);",
-        with: "for (core, message) in std::mem::take(&mut self.core.mailbox.after_events) {
-            self.core.post(core, message, fx);
-        }
+        with: "self.core.events_sent(fx);
         self.continue_long_work(fx);",
     },
     Mutant {
         name: "the watermark is loaded after the inbox was taken",
         rule: "R11",
         file: "src/engine/watches.rs",
-        replace: "let now = hub_now(core, core.turn_watermark);",
+        replace: "let now = hub_now(core, core.turn_watermark());",
         with: "let now = hub_now(core, core.order.watermark());",
     },
     Mutant {

@@ -153,8 +153,7 @@ impl Checkpointing {
         if !self.waiting.is_empty() || !self.next.is_empty() || self.write_limit.is_some() {
             return 100;
         }
-        let due = Growth { log_bytes: self.due_log_bytes(), ..self.due };
-        write_limit::build_percent(due, self.grown)
+        write_limit::build_percent(self.due(), self.grown)
     }
 
     /// Whether the next checkpoint takes little time.
@@ -226,7 +225,7 @@ impl Checkpointing {
         let alarmed = core.control.alarms.is_raised(AlarmType::Nospace)
             || core.control.alarms.is_raised(AlarmType::Corrupt);
         let many = self.grown.memory_bytes >= self.due.memory_bytes;
-        let due = many || self.grown.log_bytes >= self.due_log_bytes();
+        let due = many || self.grown.log_bytes >= self.due().log_bytes;
         let build_percent = self.build_percent();
         self.is_older &= core.control.version.downgrade == Downgrade::Written;
         let has_newer_formats = self.has_newer_formats(core);
@@ -246,7 +245,7 @@ impl Checkpointing {
                     (wanted, "the logs have void records"),
                     (
                         has_newer_formats
-                            && core.is_open
+                            && core.is_open()
                             && core.control.version.downgrade == Downgrade::Written,
                         "the cluster goes back to an older release",
                     ),
@@ -270,7 +269,7 @@ impl Checkpointing {
 
     /// Begins a checkpoint if another member needs one. Called in each turn, because that member waits.
     pub fn begin_if_requested(&mut self, core: &mut Core, fx: &mut Effects) {
-        let can_begin = matches!(self.stage, Stage::Idle) && !core.is_stopping;
+        let can_begin = matches!(self.stage, Stage::Idle) && !core.is_stopping();
         if can_begin && core.order.take_checkpoint_request() {
             self.decide("another member needs it", core, fx);
         }
@@ -307,7 +306,7 @@ impl Checkpointing {
         self.wanted = false;
         // After a start from a checkpoint, the control state can be ahead of the logs. These still get older entries, which can
         // have newer formats. When this member can serve clients, it has all of them.
-        self.is_older = core.is_open && core.control.version.downgrade == Downgrade::Written;
+        self.is_older = core.is_open() && core.control.version.downgrade == Downgrade::Written;
         let (missing, reach) = (core.core_count, Revision::ZERO);
         self.stage = Stage::Marking { missing, cuts, reach, again: false };
         core.send_to_all(|| Message::Mark, fx);
@@ -464,16 +463,16 @@ impl Checkpointing {
         }
     }
 
-    /// The next checkpoint is due when the logs have grown by this.
-    fn due_log_bytes(&self) -> u64 {
-        self.due.log_bytes.max(if self.logs_scale { self.base_bytes() / 2 } else { 0 })
+    /// The next checkpoint is due when the logs or the memory have grown by this.
+    fn due(&self) -> Growth {
+        let scaled_bytes = if self.logs_scale { self.base_bytes() / 2 } else { 0 };
+        Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), ..self.due }
     }
 
     /// Sets the limit for writes (see [`backpressure`](crate::engine::requests::backpressure)).
     fn limit_writes(&mut self, core: &mut Core, fx: &mut Effects) {
         let is_built = matches!(self.stage, Stage::Building { retry_at_ms: None, .. });
-        let due = Growth { log_bytes: self.due_log_bytes(), ..self.due };
-        let limit = write_limit::bytes_per_s(due, self.frozen, self.grown, core.core_count);
+        let limit = write_limit::bytes_per_s(self.due(), self.frozen, self.grown, core.core_count);
         let limit = limit.filter(|_| is_built);
         if limit != self.write_limit {
             let (before, on) = (std::mem::replace(&mut self.write_limit, limit), limit.is_some());

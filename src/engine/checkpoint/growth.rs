@@ -59,7 +59,7 @@ impl GrowthMeter {
         let (now, before) = (self.now(core), self.reported);
         let is_large = now.log_bytes >= before.log_bytes + REPORT_BYTES
             || now.memory_bytes >= before.memory_bytes + REPORT_BYTES;
-        if is_large && !core.is_stopping {
+        if is_large && !core.is_stopping() {
             self.report(core, false, fx);
         }
     }

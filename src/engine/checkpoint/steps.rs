@@ -19,10 +19,10 @@ pub fn mark(
     fx: &mut Effects,
 ) -> bool {
     let mut cuts = Vec::new();
-    let watermark = core.order.watermark();
+    let (watermark, role) = (core.order.watermark(), core.role());
     for state in &mut core.lanes {
         let lane = state.lane();
-        let cut = match core.role {
+        let cut = match role {
             EpochRole::Leaving(_) => {
                 follower.mark_later(from);
                 return false;

@@ -94,7 +94,7 @@ impl Coordinator {
     pub fn disk_changed(&mut self, core: &mut Core, is_full: bool, fx: &mut Effects) {
         let is_new = is_full && !self.disk.is_full;
         self.disk = OwnDisk { is_full, transfer_at_ms: self.disk.transfer_at_ms, ..<_>::default() };
-        if !core.is_stopping {
+        if !core.is_stopping() {
             if is_new {
                 self.checkpoint.disk_full(core, true, fx);
             }

@@ -195,7 +195,7 @@ impl LeaseEnds {
     /// Adds the leases that have expired. Returns whether the caller must begin an operation that
     /// ends leases, because some wait and there is none.
     pub fn take_expired(&mut self, core: &Core) -> bool {
-        if !core.leads() || core.is_stopping || self.is_under_way {
+        if !core.leads() || core.is_stopping() || self.is_under_way {
             return false;
         }
         // In a damaged store, some keys of the lease could be unknown.

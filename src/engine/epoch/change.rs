@@ -36,17 +36,18 @@ impl EpochStart {
     /// Does the next step, if this member leads lane 0. A member without others elects itself
     /// first. `merge` has the entries that this core has received.
     pub fn proceed(&mut self, core: &mut Core, merge: &Merge, fx: &mut Effects) {
-        if core.role != EpochRole::Following {
+        if !core.follows() {
             return;
         }
+        let is_stopping = core.is_stopping();
         let group = &mut core.lanes[0].group;
-        if core.members.is_alone && !group.is_leader() && !core.is_stopping {
+        if core.members.is_alone && !group.is_leader() && !is_stopping {
             group.campaign();
         }
         if !group.is_leader() {
             return;
         }
-        if core.is_stopping && !core.members.is_alone {
+        if is_stopping && !core.members.is_alone {
             // Another member that stops has transferred lane 0 to this one, which stops, too.
             return core.give_up_lead(None, "it stops", fx);
         }
@@ -175,7 +176,7 @@ impl EpochEnd {
         if self.cores < core.core_count {
             return;
         }
-        assert_eq!(core.role, EpochRole::Leaving(epoch), "this core has left as well");
+        assert_eq!(core.role(), EpochRole::Leaving(epoch), "this core has left as well");
         let at = core.order.watermark();
         self.cores = 0;
         self.at = at;

@@ -92,7 +92,7 @@ impl Follower {
 
     /// Receives entries that a lane of this member has committed.
     pub fn receive(&mut self, core: &mut Core, lane: LaneId, piece: CommittedEntries) {
-        match core.role {
+        match core.role() {
             EpochRole::Following => {
                 if lane == LaneId(0) {
                     epochs_in(&piece).for_each(|epoch| self.merge.learn(epoch));
@@ -130,9 +130,7 @@ impl Follower {
     /// Installs the next records that the frontiers allow. Returns whether it did; then control
     /// records may take effect.
     pub fn install_committed(&mut self, core: &mut Core) -> bool {
-        if core.role != EpochRole::Following
-            || core.lanes.iter().any(LaneState::is_waiting_for_keys)
-        {
+        if !core.follows() || core.lanes.iter().any(LaneState::is_waiting_for_keys) {
             return false;
         }
         if self.proven_at.is_none() && self.has_received(&self.proven.commits) {
@@ -164,7 +162,7 @@ impl Follower {
 
     /// Whether this member lacks entries that the leader has committed some time ago, in any lane.
     pub fn lags(&self, core: &Core) -> bool {
-        let since_ms = self.waits_since_ms.filter(|_| core.role == EpochRole::Following);
+        let since_ms = self.waits_since_ms.filter(|_| core.follows());
         since_ms.is_some_and(|since_ms| core.now_ms >= since_ms + LAGS_MS)
     }
 
@@ -252,9 +250,8 @@ impl Follower {
     pub fn begin(&mut self, core: &mut Core, at: Revision, cuts: &[Cut], fx: &mut Effects) {
         let epochs = self.merge.epochs().clone();
         self.merge = Merge::new(at, cuts, epochs);
-        core.role = EpochRole::Following;
         self.upto = at;
-        core.want_turn();
+        core.follow();
         for place in 0..core.lanes.len() {
             let state = &core.lanes[place];
             let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
@@ -282,7 +279,7 @@ pub fn send_committed(
     fx: &mut Effects,
 ) {
     let (lane, term) = (core.lanes[lane_index].lane(), core.lanes[lane_index].group.term());
-    if core.role == EpochRole::Following {
+    if core.follows() {
         let piece = Arc::new(entries);
         send_piece(core, lane, &piece, fx);
         report_opened(core, lane_index, term, &piece, fx);

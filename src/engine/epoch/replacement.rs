@@ -22,12 +22,12 @@ impl LeaderReplacement {
     /// while that is so. So the next voter stands when its time has come, and a voter that was not
     /// elected stands again.
     pub fn member_gone(&mut self, core: &mut Core, gone: u64) {
-        let group = &mut core.lanes[0].group;
-        if group.leader() == Some(gone) {
-            group.step_down();
-            core.lead_ends = Some("its process has ended, or cannot be reached");
+        if core.lanes[0].group.leader() == Some(gone) {
+            core.lanes[0].group.step_down();
+            core.note_why_lead_ends("its process has ended, or cannot be reached");
             self.ended_leader = Some((gone, core.now_ms));
         }
+        let group = &mut core.lanes[0].group;
         let Some((_, since_ms)) = self.ended_leader.filter(|(member, _)| *member == gone) else {
             return;
         };

@@ -11,17 +11,17 @@ impl Engine {
     pub(in crate::engine) fn publish_installed(&mut self, fx: &mut Effects) -> Revision {
         let watermark = self.follower.publish(&self.core);
         self.take_effect(fx);
-        if !self.core.is_open && self.follower.can_serve(watermark) {
+        if !self.core.is_open() && self.follower.can_serve(watermark) {
             self.watches.open(&mut self.core, &mut self.reads, fx);
             // This member can answer some of them by itself now.
             self.start_waiting(fx);
         }
         // A member without others begins with more than its logs prove, but only when it leads.
-        if !self.core.is_restored
+        if !self.core.is_restored()
             && !self.core.members.is_alone
             && self.follower.has_proven(watermark)
         {
-            self.core.is_restored = true;
+            self.core.note_restored();
             self.start_waiting(fx);
         }
         watermark
@@ -30,7 +30,7 @@ impl Engine {
     /// This member has won lane 0 in `term`. Begins to take the lanes of this core in the same term.
     pub(in crate::engine) fn begin_to_take(&mut self, term: u64) {
         let core = &mut self.core;
-        if term <= core.ended {
+        if core.has_ended(term) {
             return;
         }
         for state in core.lanes.iter_mut().filter(|state| state.lane() != LaneId(0)) {
@@ -58,13 +58,11 @@ impl Engine {
         self.follower.end(core, cut, epochs.clone());
         self.requests.leave();
         self.reads.leave();
-        core.want_turn();
-        core.role = EpochRole::Leading(epoch);
-        core.lanes.iter_mut().for_each(|state| state.proposals.begin());
+        core.lead(epoch);
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.begin(core);
         }
-        if epoch <= core.ended {
+        if core.has_ended(epoch) {
             // The member has lost a lane before this core began to serve, perhaps before any core
             // did.
             core.order.end_epoch(epoch);
@@ -75,7 +73,7 @@ impl Engine {
         for (id, request) in self.forwarding.take_over(core, fx) {
             self.request(id, request, fx);
         }
-        for (from, message) in std::mem::take(&mut self.core.mailbox.early) {
+        for (from, message) in self.core.take_early() {
             self.core_message(from, message, fx);
         }
     }
@@ -90,7 +88,7 @@ impl Engine {
             coordinator.leader_notes.proceed(core, fx);
         }
         let lost = core.lanes.iter().filter_map(LaneState::lost).max().unwrap_or(0);
-        if lost > core.ended {
+        if !core.has_ended(lost) {
             core.order.end_epoch(lost);
             core.send_to_all(|| Message::Ended { epoch: lost }, fx);
             self.run_local(fx);
@@ -101,20 +99,20 @@ impl Engine {
     /// lane can be won again in the same term (R4).
     pub(in crate::engine) fn epoch_ended(&mut self, epoch: u64, fx: &mut Effects) {
         let core = &mut self.core;
-        core.ended = core.ended.max(epoch);
+        core.note_ended(epoch);
         let leads = |core: &Core| core.lanes.first().is_some_and(|state| state.group.is_leader());
         let has_led = leads(core);
         for state in &mut core.lanes {
             state.election.give_up(&mut state.group, epoch);
         }
         if has_led && !leads(core) {
-            core.lead_ends = Some("it has lost the lead in one of its logs");
+            core.note_why_lead_ends("it has lost the lead in one of its logs");
         }
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.epoch_start.give_up(epoch);
         }
         core.want_turn();
-        if core.role == EpochRole::Leading(epoch) {
+        if core.role() == EpochRole::Leading(epoch) {
             core.answers.fail(fx);
             self.requests.leave();
             self.reads.leave();
@@ -125,12 +123,7 @@ impl Engine {
     /// Removes everything from this core that belongs to the epoch.
     fn leave(&mut self, epoch: u64, fx: &mut Effects) {
         let core = &mut self.core;
-        core.role = EpochRole::Leaving(epoch);
-        core.answers.leave();
-        core.waiting.leave();
-        core.behind.clear();
-        core.mailbox.leave();
-        core.lanes.iter_mut().for_each(LaneState::leave);
+        core.leave(epoch);
         self.transactions.leave();
         self.log.leave();
         self.backpressure.leave();

@@ -166,10 +166,11 @@ impl Forwarding {
     /// Starts a request that waits for a leader, if it is possible now. Returns it if this member
     /// can read for it at once.
     pub fn start(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) -> Option<Request> {
-        let answers_here = core.is_open || self.answers_alone;
+        let answers_here = core.is_open() || self.answers_alone;
+        let (follows, is_restored) = (core.follows(), core.is_restored());
         let waiting = core.answers.as_follower.get_mut(&id)?;
         let is_status = matches!(waiting.request, Request::Status);
-        if waiting.stage != RequestStage::Waits || core.role != EpochRole::Following {
+        if waiting.stage != RequestStage::Waits || !follows {
             return None;
         }
         let answered_by = match waiting.request {
@@ -178,7 +179,7 @@ impl Forwarding {
             _ => answered_by(&waiting.request),
         };
         match (answered_by, self.accepting_leader()) {
-            (AnsweredBy::This, _) if answers_here || is_status && core.is_restored => {
+            (AnsweredBy::This, _) if answers_here || is_status && is_restored => {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
@@ -201,7 +202,7 @@ impl Forwarding {
     /// Asks the leader for a confirmed revision, if reads need one and it was not asked already.
     pub fn ask_read_index(&mut self, core: &Core, fx: &mut Effects) {
         let is_idle = self.read_index.is_some() || self.unconfirmed.is_empty();
-        if is_idle || core.role != EpochRole::Following {
+        if is_idle || !core.follows() {
             return;
         }
         let Some(leader) = self.accepting_leader() else { return };
@@ -329,7 +330,7 @@ impl Forwarding {
 
     /// While this member stops: sends a stop notice to the others, as soon as it does not lead.
     pub fn send_stop_notices(&mut self, core: &Core, fx: &mut Effects) {
-        if core.is_stopping && core.role == EpochRole::Following && self.stop_notices.is_none() {
+        if core.is_stopping() && core.follows() && self.stop_notices.is_none() {
             self.stop_notices = Some(StopNotices::send(core, self.session, fx));
         }
     }
@@ -377,13 +378,13 @@ impl Forwarding {
     /// Answers without a leader from now on, if this member has known none for some time and has
     /// everything that it has ever shown. Returns true then: all requests that wait must be started.
     pub fn begin_to_answer_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
-        if core.is_open || core.order.leader().id().is_some() {
+        if core.is_open() || core.order.leader().id().is_some() {
             (self.alone_since_ms, self.answers_alone) = (None, false);
             return false;
         }
         let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms);
         let has_waited = core.now_ms >= since_ms + ALONE_AFTER_MS;
-        let is_new = !self.answers_alone && core.is_restored && is_all_proven && has_waited;
+        let is_new = !self.answers_alone && core.is_restored() && is_all_proven && has_waited;
         self.answers_alone |= is_new;
         is_new
     }
@@ -441,8 +442,8 @@ impl Forwarding {
             core.send_to_all(|| Message::StopNotice { from, asker }, fx);
             return None;
         }
-        let accepts = match core.role {
-            _ if core.is_stopping => false,
+        let accepts = match core.role() {
+            _ if core.is_stopping() => false,
             EpochRole::Leading(_) => core.answers.intake == Intake::Open,
             EpochRole::Following => matches!(request, Request::HashKv { .. }),
             EpochRole::Leaving(_) => false,

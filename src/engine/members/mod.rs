@@ -77,10 +77,10 @@ impl Engine {
         if !core.members.has_vote() {
             // An earlier leader may have removed this member. raft-rs drops the proposals of a
             // leader that is no member.
+            if core.lanes.iter().any(|state| state.group.is_leader()) {
+                core.note_why_lead_ends("it has no vote any more");
+            }
             for state in &mut core.lanes {
-                if state.group.is_leader() {
-                    core.lead_ends = Some("it has no vote any more");
-                }
                 // The others may still elect it.
                 if state.group.is_leader() || state.group.stands_for().is_some() {
                     state.group.step_down();

@@ -32,9 +32,7 @@ impl Core {
                 }
             }
         }
-        for (version, message) in std::mem::take(&mut self.mailbox.awaiting_map) {
-            self.when_map(version, message);
-        }
+        self.release_awaiting_map();
     }
 
     /// Tells each shard of this core which keys it owns by the range map.

@@ -126,12 +126,6 @@ impl Core {
 
     /// Reports that a shard of this core has installed the records of an operation.
     pub fn report_installed(&mut self, op: ClaimId) {
-        let done = Message::Installed { op };
-        if op.core == self.id {
-            self.mailbox.local.push_back(done.into());
-        } else {
-            // Sent after the events of this turn (R11).
-            self.mailbox.after_events.push((op.core, done.into()));
-        }
+        self.send_after_events(op.core, Message::Installed { op });
     }
 }

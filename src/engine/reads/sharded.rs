@@ -85,7 +85,7 @@ impl ShardedReads {
         (from, previous, max_bytes): (Revision, bool, usize),
         fx: &mut Effects,
     ) -> WatcherResult {
-        let through = core.turn_watermark;
+        let through = core.turn_watermark();
         let max_bytes = max_bytes / core.control.map.pieces(range).len().max(1);
         let read = ShardRead::History { from, through, previous, max_bytes };
         self.begin(core, ReadPurpose::History { watcher }, range, read, fx)
@@ -176,8 +176,7 @@ impl ShardedReads {
             } else {
                 // This core has no newer range map yet. When it has, the part is handled again.
                 running.missing += 1;
-                let again = Message::ReadReply { op, part, found };
-                core.mailbox.awaiting_map.push((version, again.into()));
+                core.when_map(version, Message::ReadReply { op, part, found });
             }
         } else {
             running.parts[part].1 = Some(found);

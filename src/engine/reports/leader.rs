@@ -17,7 +17,7 @@ impl LeaderNotes {
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         let group = &core.lanes[0].group;
         let (leader, term, stands) = (group.leader(), group.term(), group.stands_for());
-        let known = core.lead_ends.take();
+        let known = core.take_why_lead_ends();
         if leader != self.leader || (leader.is_some() && term != self.term) {
             if let Some(lost) = self.leader {
                 let reason = known.unwrap_or(match (lost == core.members.id, term > self.term) {

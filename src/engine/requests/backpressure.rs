@@ -57,7 +57,7 @@ impl Backpressure {
                 (share.credit, share.credited_ms) = (0, core.now_ms);
             }
         }
-        self.bytes_per_s = bytes_per_s.filter(|_| !core.is_stopping);
+        self.bytes_per_s = bytes_per_s.filter(|_| !core.is_stopping());
         core.want_turn();
     }
 

@@ -91,13 +91,13 @@ impl Engine {
     /// Processes a request of a client, or one that another member has forwarded.
     pub(in crate::engine) fn request(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
         let core = &mut self.core;
-        if core.is_stopping {
+        if core.is_stopping() {
             return core.answers.deliver(id, Err(Error::Stopped), fx);
         }
         if let Request::PeerHash { member, revision, within_ms } = request {
             return self.forwarding.ask_digest(core, id, (member, within_ms), revision, fx);
         }
-        if matches!(request, Request::Status) && core.is_restored {
+        if matches!(request, Request::Status) && core.is_restored() {
             // The status is available without a leader.
             return self.reads.begin_status(core, id, fx);
         }
@@ -262,7 +262,7 @@ impl Engine {
     pub(in crate::engine) fn start_held_back(&mut self, fx: &mut Effects) {
         for _ in 0..STARTED_MAX {
             let Some((id, request)) = self.backpressure.next(self.core.now_ms) else { return };
-            if self.core.is_stopping {
+            if self.core.is_stopping() {
                 self.core.answers.deliver(id, Err(Error::Stopped), fx);
             } else {
                 self.dispatch(id, request, fx);

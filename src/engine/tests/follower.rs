@@ -339,10 +339,10 @@ fn a_leader_changes_its_quorum_only_by_its_own_log() {
     let mut node = following(None);
     let members = three().members.into_iter().filter(|member| member.id != 3).collect();
     let newer = Arc::new(Configuration { version: 1, members, ..three() });
-    let follows = std::mem::replace(&mut node.engines[0].core.role, EpochRole::Leading(5));
+    node.engines[0].core.lead(5);
     node.turn(0, vec![Input::Peer(3, PeerMessage::Members(Arc::clone(&newer)))]);
     node.settle();
-    node.engines[0].core.role = follows;
+    node.engines[0].core.follow();
     assert_eq!(node.engines[0].core.members.configuration.version, 0);
     node.hear(3, PeerMessage::Members(newer));
     assert_eq!(node.engines[0].core.members.configuration.version, 1, "it follows now");
@@ -362,7 +362,7 @@ fn a_reply_of_another_kind_leaves_the_result_unknown() {
 fn an_answer_that_arrives_after_the_end_of_its_epoch_is_not_sent() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
     let (epoch, id) = (5, RequestId::of_member(7));
-    node.engines[1].core.role = EpochRole::Leading(epoch);
+    node.engines[1].core.lead(epoch);
     node.engines[1].core.answers.confirming.add(id, &Request::ReadIndex);
     let answer = Ok(Answer { revision: Revision::FIRST, reply: Reply::Done });
     for message in
@@ -426,7 +426,7 @@ fn the_digest_of_another_member_arrives_or_the_request_ends() {
 #[test]
 fn a_member_that_got_the_lead_while_it_was_about_to_stop_passes_it_on() {
     let mut node = following(None);
-    node.engines[0].core.role = EpochRole::Leading(5);
+    node.engines[0].core.lead(5);
     node.turn(0, vec![Input::Stop]);
     let coordinator = node.engines[0].coordinator.as_ref().expect("on the core of lane 0");
     assert!(!coordinator.leading.transfer.is_idle());

@@ -64,7 +64,7 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
         Message::DiskBehind { term, hangs, faster } => engine.coordinate(|it, core| {
             it.leading.transfer.disk_behind(core, term, hangs, &faster, fx);
         }),
-        Message::Behind { core, members } => drop(engine.core.behind.insert(core, members)),
+        Message::Behind { core, members } => _ = engine.core.note_behind(core, &members),
     }
 }
 
@@ -78,8 +78,7 @@ pub fn tie_breaker(member: u64, term: u64) -> u64 {
 pub fn tell_behind(core: &mut Core, fx: &mut Effects) {
     let lacks_much = |member: &u64| !core.lanes.iter().all(|it| it.group.has_caught_up(*member));
     let members: BTreeSet<u64> = core.members.others().filter(lacks_much).collect();
-    if core.behind.get(&core.id) != Some(&members) {
-        core.behind.insert(core.id, members.clone());
+    if core.note_behind(core.id, &members) {
         core.send(CoreId(0), Message::Behind { core: core.id, members }, fx);
     }
 }
