@@ -493,6 +493,7 @@ impl Engine {
             self.log.raft_tick(core, self.raft_tick_ms, fx);
             members::changes::ask_whether_removed(core, fx);
             if let Some(coordinator) = &mut self.coordinator {
+                coordinator.replacement.tick(core);
                 coordinator.leading.members.log_marks(core);
             }
             if !core.members.is_alone && core.leads() {

@@ -166,6 +166,9 @@ impl Engine {
             PeerMessage::Raft(..)
                 if self.log.refuses(&message) || self.backpressure.refuses(core, &message) => {}
             PeerMessage::Raft(lane, message) => {
+                if lane == LaneId(0) {
+                    epoch::replacement::stand_instead(core, &message);
+                }
                 if let Err(contradiction) = core.lane(lane).group.step(message) {
                     fx.contradiction = Some(contradiction);
                 }

@@ -218,6 +218,14 @@ impl Group {
         self.node.raft.state == StateRole::Candidate
     }
 
+    /// Whether `message` asks for a pre-vote for the next term, and its sender lacks entries that this member has.
+    #[must_use]
+    pub fn is_ahead_of_candidate(&self, message: &Message) -> bool {
+        message.msg_type == MessageType::MsgRequestPreVote
+            && message.term > self.term()
+            && self.last().is_ahead_of(Cut { index: message.index, term: message.log_term })
+    }
+
     /// The term that this member wants to lead, if it stands for election or asks others whether they would elect it.
     #[must_use]
     pub fn stands_for(&self) -> Option<u64> {

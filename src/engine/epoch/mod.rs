@@ -23,7 +23,7 @@
 //!
 //! ```text
 //! change          on core 0: directs these steps     steps         on every core: carries them out
-//! lane_election   takes a lane (R4)                  replacement   stands for election when the leader has ended
+//! lane_election   takes a lane (R4)                  replacement   stands for election early, if there is no leader
 //! follower        installs what the leader has       frontier      tells the followers how far they may (R8)
 //!                 committed (R8)
 //! ```

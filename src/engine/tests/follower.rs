@@ -501,6 +501,40 @@ fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
     panic!("it is not refused");
 }
 
+/// Whether the member has asked for a pre-vote since the last call.
+fn has_stood(node: &mut Node) -> bool {
+    std::mem::take(&mut node.sent).iter().any(|(_, message)| {
+        matches!(message, PeerMessage::Raft(_, it) if it.msg_type == MessageType::MsgRequestPreVote)
+    })
+}
+
+#[test]
+fn a_member_that_starts_and_hears_no_leader_stands_before_the_election_timeout() {
+    let mut node = starting(None);
+    node.tick(0);
+    node.tick(100);
+    assert!(!has_stood(&mut node), "a leader may have sent no heartbeat yet");
+    for _ in 0..2 {
+        node.tick(100);
+        assert!(has_stood(&mut node), "the others may not have been connected before");
+    }
+}
+
+#[test]
+fn a_member_stands_at_once_if_it_has_more_entries_than_one_that_stands() {
+    let mut before = two();
+    before.put(0, "a", "a");
+    let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
+    let last = node.engines[0].core.lanes[0].group.last();
+    for (index, stands) in [(last.index, false), (last.index - 1, true)] {
+        let (msg_type, term, log_term) = (MessageType::MsgRequestPreVote, last.term + 1, last.term);
+        let asks =
+            RaftMessage { msg_type, from: 3, to: 1, term, index, log_term, ..Default::default() };
+        node.hear(3, PeerMessage::Raft(LaneId(0), asks));
+        assert_eq!(has_stood(&mut node), stands);
+    }
+}
+
 #[test]
 fn a_member_that_waits_long_for_entries_lets_others_stand_first() {
     let mut node = following(None);
