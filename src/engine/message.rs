@@ -123,7 +123,10 @@ impl Engine {
 
     /// Processes the messages of this core to itself.
     pub(super) fn run_local(&mut self, fx: &mut Effects) {
-        while let Some(message) = self.core.next_local() {
+        for count in 0_u64.. {
+            let Some(message) = self.core.next_local() else { return };
+            // So the simulation tells the seed, and does not hang.
+            assert!(!cfg!(any(test, feature = "sim")) || count < 1 << 20, "a turn never ends");
             self.message(self.core.id, message, fx);
         }
     }

@@ -379,6 +379,13 @@ impl Engine {
         self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
     }
 
+    /// The revision of the last compaction, and the version of the list of members, that are in effect on this core. For the
+    /// simulation.
+    #[cfg(any(test, feature = "sim"))]
+    pub fn compacted_and_list(&self) -> (Revision, u64) {
+        (self.core.control.compacted, self.core.members.configuration.version)
+    }
+
     /// Asserts the invariants of this core between two turns. For the simulation.
     #[cfg(any(test, feature = "sim"))]
     pub fn check(&self) {

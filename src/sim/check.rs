@@ -240,7 +240,12 @@ impl Checker {
         self.asked.get(&id).map(|asked| &asked.request)
     }
 
-    /// Forgets a request that was not executed, or whose client got no answer.
+    /// Forgets a request whose client has lost its connection. In a cluster, it may still be on its way to the leader.
+    pub(super) fn disconnected(&mut self, id: u64, now_ms: u64) {
+        if self.is_alone { self.lost(id, now_ms) } else { drop(self.asked.remove(&id)) }
+    }
+
+    /// Forgets a request that will not be executed any more.
     pub(super) fn lost(&mut self, id: u64, now_ms: u64) {
         let now = self.moment(now_ms);
         if let Some(Asked { request: Request::LeaseRevoke { id, .. }, .. }) = self.asked.remove(&id)

@@ -165,6 +165,8 @@ pub(super) struct Member {
     pub(super) is_full: bool,
     /// While this is set, no write to its disks ends.
     pub(super) disks_hang: bool,
+    /// While this is set, no checkpoint is finished.
+    pub(super) builds_hang: bool,
 }
 
 impl Member {
@@ -201,6 +203,7 @@ impl Member {
             slow_disk: DISKS,
             is_full: false,
             disks_hang: false,
+            builds_hang: false,
         }
     }
 

@@ -1,10 +1,11 @@
 //! Checks that no member goes back in time, over all of its starts. A client remembers the newest revision that each member
-//! has shown, and whether it had to log in there.
+//! has shown, and whether it had to log in there. Users and compactions need no revision, so they are compared, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 use crate::auth::Store;
+use crate::engine::Engine;
 use crate::keys::Revision;
 use crate::request::{Answer, Error, Request};
 
@@ -16,7 +17,24 @@ pub(super) struct Restarts {
     /// Members that wanted a login since their last start, and before it.
     guarded: BTreeSet<usize>,
     guarded_before: BTreeSet<usize>,
+    /// The newest control state with which each member has served clients since its last start, and before it.
+    control: BTreeMap<usize, Control>,
+    control_before: BTreeMap<usize, Control>,
     asked: BTreeMap<u64, Asked>,
+}
+
+/// The parts of the control state that only grow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Control {
+    auth_revision: u64,
+    compacted: Revision,
+}
+
+impl Control {
+    fn max(self, other: Control) -> Control {
+        let auth_revision = self.auth_revision.max(other.auth_revision);
+        Control { auth_revision, compacted: self.compacted.max(other.compacted) }
+    }
 }
 
 struct Asked {
@@ -66,15 +84,30 @@ impl Restarts {
         *shown = revision.max(*shown);
     }
 
+    /// A core of `member` that serves clients has ended a turn.
+    pub(super) fn served(&mut self, member: usize, engine: &Engine) -> Result<(), Violation> {
+        let (compacted, _) = engine.compacted_and_list();
+        let now = Control { auth_revision: engine.auth().revision(), compacted };
+        if let Some(before) = self.control_before.get(&member).filter(|it| it.max(now) != now) {
+            let text = format!("serves with {now:?}, and with {before:?} before its last start");
+            return Err(Violation::new(format!("member {} {text}", member + 1)));
+        }
+        let newest = self.control.entry(member).or_insert(now);
+        *newest = newest.max(now);
+        Ok(())
+    }
+
     /// The member begins again without data.
     pub(super) fn lost_disk(&mut self, member: usize) {
         self.shown.remove(&member);
         self.guarded_before.remove(&member);
+        self.control_before.remove(&member);
     }
 
     pub(super) fn ended(&mut self, member: usize) {
         if self.guarded.remove(&member) {
             self.guarded_before.insert(member);
         }
+        self.control_before.extend(self.control.remove_entry(&member));
     }
 }

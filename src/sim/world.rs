@@ -28,6 +28,7 @@ mod clients;
 mod end;
 mod failures;
 mod following;
+mod knowledge;
 mod load;
 mod messages;
 mod releases;
@@ -62,6 +63,8 @@ pub struct World {
     members: Vec<Member>,
     /// The newest list of members that a member has told.
     configuration: Configuration,
+    /// By term of lane 0: the version of the newest list of members that is known to be committed in that term or before.
+    lists: BTreeMap<u64, u64>,
     network: Network,
     /// Cores that do not run for a while, as if their threads got no processor.
     paused: Vec<CoreIndex>,
@@ -123,6 +126,7 @@ impl World {
             lanes,
             members,
             configuration,
+            lists: BTreeMap::new(),
             network: Network::default(),
             paused: Vec::new(),
             workload,
@@ -408,7 +412,8 @@ impl World {
         for core in std::mem::take(&mut cores[at].fx.wake) {
             cores[usize::from(core.0)].woken = true;
         }
-        let fx = &mut cores[at].fx;
+        self.check_knowledge(place)?;
+        let fx = &mut self.members[member].cores[at].fx;
         for (to, message) in std::mem::take(&mut fx.peers) {
             trace.line(who, format_args!("sends to member {to}: {}", Shown(&message)));
             self.network.send(Packet { from: member, core: at, to: to as usize - 1, message });
@@ -477,6 +482,7 @@ impl World {
             let ids: Vec<u64> = configuration.members.iter().map(|member| member.id).collect();
             trace.line(who, format_args!("learns that the members are {ids:?}"));
             self.members[place.0].list.clone_from(&configuration);
+            self.list_is_committed(configuration.version);
             self.configured(&configuration);
         }
         let member = &mut self.members[place.0];

@@ -69,6 +69,9 @@ impl World {
                 _ => self.hear_old_leader()?,
             }
             self.finish_work()?;
+        } else if self.members.len() == 1 && self.random.one_in(8) {
+            self.void_end_of_lease()?;
+            self.finish_work()?;
         }
         let is_there = |it: &pb::Member| !self.members[it.id as usize - 1].is_removed;
         if self.plan.releases && self.configuration.members.iter().all(is_there) {
@@ -124,7 +127,7 @@ impl World {
         if !self.network.is_empty() {
             self.deliver_packet();
         }
-        if self.members[member].checkpoints.is_building() {
+        if self.members[member].checkpoints.is_building() && !self.members[member].builds_hang {
             let trace = self.trace();
             self.members[member].end_building(true, trace);
         }
@@ -137,9 +140,11 @@ impl World {
         self.network.repair();
         self.paused.clear();
         self.correct_mistakes();
-        self.members.iter_mut().for_each(|member| member.disks_hang = false);
         let trace = self.trace();
-        self.members.iter_mut().for_each(|member| member.free_disks(trace));
+        for member in &mut self.members {
+            (member.disks_hang, member.builds_hang) = (false, false);
+            member.free_disks(trace);
+        }
         for round in 0..400_000_u64 {
             self.work()?;
             let mut cores = self.members.iter().flat_map(|member| &member.cores);

@@ -184,7 +184,7 @@ impl World {
                     *waits = None;
                 }
                 self.say(Who::Client(client), format_args!("gets no answer to request {id}"));
-                self.checker.lost(id, self.now_ms);
+                self.checker.disconnected(id, self.now_ms);
                 self.given_up.insert(id);
             } else {
                 self.asked.insert(id, (client, place));

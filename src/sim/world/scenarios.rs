@@ -292,7 +292,7 @@ impl World {
         self.write_at(new)
     }
 
-    /// Each write to the disks of the leader takes 500 ms, so another member must lead. If all disks are that slow, none may.
+    /// Each write to the disks of the leader takes 500 ms, so another member must lead. If the others need 400 ms, none may.
     pub(super) fn slow_down_disks(&mut self) -> Result<(), End> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
@@ -307,9 +307,9 @@ impl World {
                 let put = self.any_put();
                 self.ask_core_of(old, 1, put);
             }
-            for hangs in [true, true, true, true, true, false] {
+            for tick in 0..6 {
                 for (at, member) in self.members.iter_mut().enumerate() {
-                    member.disks_hang = hangs && (are_all_slow || at == old);
+                    member.disks_hang = if at == old { tick < 5 } else { are_all_slow && tick < 4 };
                 }
                 (0..250).try_for_each(|_| self.work())?;
                 self.tick_all(100);
@@ -319,7 +319,9 @@ impl World {
             }
         }
         match (are_all_slow, is_replaced(self)) {
-            (true, true) => Err(self.stuck("the leader changes although no disk is faster").into()),
+            (true, true) => {
+                Err(self.stuck("the leader changes although no disk is much faster").into())
+            }
             (false, false) => Err(self.stuck("a leader with slow disks is not replaced").into()),
             _ => Ok(()),
         }
@@ -419,6 +421,32 @@ impl World {
         if had_time && !present.iter().all(answers) {
             return Err(self.stuck("a member that has everything does not answer alone").into());
         }
+        Ok(())
+    }
+
+    /// A single member loses power when the end of a lease is on its disk, but not a write before it. So the lease goes on,
+    /// also after one more start, for which the void record is still in the log.
+    pub(super) fn void_end_of_lease(&mut self) -> Result<(), End> {
+        let id = LeaseId(1);
+        let revoke = || Request::LeaseRevoke { id, forbidden: Arc::default() };
+        for request in [revoke(), Request::LeaseGrant { id, ttl_s: 600 }] {
+            self.ask(0, request);
+            self.finish_work()?;
+        }
+        (self.members[0].disks_hang, self.members[0].builds_hang) = (true, true);
+        for (client, request) in [self.any_put(), revoke()].into_iter().enumerate() {
+            self.ask(client, request);
+            for _ in 0..100 {
+                self.work()?;
+                self.members[0].disks[0].finish_all();
+            }
+        }
+        self.crash(0, Crash::Power);
+        self.members[0].disks_hang = false;
+        self.ask(0, Request::LeaseKeepAlive { ids: vec![id] });
+        self.work_until("a renewal gets no answer", |world| world.clients[0].is_none())?;
+        self.write_at(0)?;
+        self.crash(0, Crash::Kill);
         Ok(())
     }
 

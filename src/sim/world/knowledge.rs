@@ -1,0 +1,39 @@
+//! Checks what a core knows when it acts. To do visible harm with too little knowledge takes several rare failures in a row,
+//! so these checks do not wait for that.
+
+use super::{CoreIndex, World};
+use crate::engine::PeerMessage;
+use crate::sim::check::Violation;
+
+impl World {
+    /// A member has told this version of the list of members.
+    pub(super) fn list_is_committed(&mut self, version: u64) {
+        let first_cores = self.members.iter().filter_map(|member| member.cores.first());
+        let term = first_cores.map(|core| core.engine.term()).max().unwrap_or(0);
+        let newest = self.lists.entry(term).or_default();
+        *newest = version.max(*newest);
+    }
+
+    /// Called after each turn of a core, before its effects are carried out.
+    pub(super) fn check_knowledge(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
+        if self.plan.nonsense {
+            return Ok(());
+        }
+        let core = &self.members[member].cores[core];
+        // A cluster that follows another one gets its users from there, with their revision.
+        if core.is_open && !self.plan.follows {
+            self.restarts.served(member, &core.engine)?;
+        }
+        let (_, known) = core.engine.compacted_and_list();
+        for (_, message) in &core.fx.peers {
+            // With an older list, its quorum may not overlap with one that has committed entries (R4).
+            if let PeerMessage::AskEntries { term, .. } = message
+                && let Some((_, newer)) = self.lists.range(..term).find(|(_, it)| **it > known)
+            {
+                let text = format!("takes a lane with list {known}, and {newer} is committed");
+                return Err(Violation::new(format!("member {} {text}", member + 1)));
+            }
+        }
+        Ok(())
+    }
+}
