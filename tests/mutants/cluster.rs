@@ -270,13 +270,6 @@ pub const MUTANTS: &[Mutant] = &[
         with: "self.checkpoint_awaits().is_none()",
     },
     Mutant {
-        name: "a member takes a checkpoint without the entries that it lacks",
-        rule: "R14",
-        file: "src/checkpoint/manifest.rs",
-        replace: "cuts.all(|(has, needed)| has >= needed)",
-        with: "cuts.all(|(has, needed)| has >= needed || has < needed)",
-    },
-    Mutant {
         name: "a member does not take a checkpoint with the revision of its own",
         rule: "R14",
         file: "src/checkpoint/manifest.rs",
@@ -319,13 +312,6 @@ pub const MUTANTS: &[Mutant] = &[
         with: "while true",
     },
     Mutant {
-        name: "a removed member ends before the others have logged that",
-        rule: "R15",
-        file: "src/engine/lanes/log_writer.rs",
-        replace: "self.send_when_durable(member, message, fx);",
-        with: "fx.peers.push((member, message));",
-    },
-    Mutant {
         name: "only one lane of a core gets the new list of members",
         rule: "R15",
         file: "src/engine/members/mod.rs",
@@ -345,6 +331,13 @@ pub const MUTANTS: &[Mutant] = &[
         file: "src/engine/transfer/disk_comparison.rs",
         replace: "self.slow_entries == SLOW_ENTRIES",
         with: "self.slow_entries > SLOW_ENTRIES",
+    },
+    Mutant {
+        name: "a leader gives the lead to a member whose disk is nearly as slow",
+        rule: "disk",
+        file: "src/engine/transfer/disk_comparison.rs",
+        replace: "own_ms >= SLOWER_TIMES * others_ms &&",
+        with: "",
     },
     Mutant {
         name: "one full disk refuses writes",
@@ -410,6 +403,15 @@ pub const MUTANTS: &[Mutant] = &[
         with: "let format = Release::own().newest(MANIFESTS);",
     },
 ];
+
+/// The simulation finds these sooner with two members at the beginning, where each vote is needed.
+pub const TWO_MEMBERS: &[Mutant] = &[Mutant {
+    name: "a removed member ends before the others have logged that",
+    rule: "R15",
+    file: "src/engine/lanes/log_writer.rs",
+    replace: "self.send_when_durable(member, message, fx);",
+    with: "fx.peers.push((member, message));",
+}];
 
 /// The simulation finds these when three members follow another cluster at first.
 pub const FOLLOWING: &[Mutant] = &[

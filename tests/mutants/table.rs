@@ -260,9 +260,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "the watermark is loaded after the inbox was taken",
         rule: "R11",
-        file: "src/engine/watches.rs",
-        replace: "let now = hub_now(core, core.turn_watermark());",
-        with: "let now = hub_now(core, core.order.watermark());",
+        file: "src/engine/core.rs",
+        replace: "        self.turn_watermark\n",
+        with: "        self.order.watermark()\n",
     },
     Mutant {
         name: "the order inside a revision is lost across shards",
