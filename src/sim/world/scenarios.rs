@@ -204,7 +204,7 @@ impl World {
         self.was_full = true;
         // Members tell each other once a second whether their disks are full, and some had full ones before.
         self.be_idle()?;
-        self.write_until(true)?;
+        self.write_until(true, &[])?;
         let leader = self.leader().expect("there is a leader after all work");
         let others = voters.iter().map(|voter| *voter as usize - 1).filter(|at| *at != leader);
         let mut order: Vec<usize> = others.collect();
@@ -216,7 +216,7 @@ impl World {
         self.work_until("a member with a full disk leads", is_led_by_other)?;
         let refused = self.refused;
         for _ in 0..5 {
-            self.write_until(true)?;
+            self.write_until(true, &[])?;
             self.tick_all(200);
         }
         if self.refused > refused {
@@ -232,12 +232,14 @@ impl World {
                 self.fill(member);
             }
         }
-        self.write_until(false)?;
+        let full: Vec<usize> =
+            order.iter().copied().filter(|at| self.members[*at].is_full).collect();
+        self.write_until(false, &full)?;
         self.network.repair();
         let trace = self.trace();
         more.iter().for_each(|member| self.members[*member].free_disks(trace));
         // The first one is still full.
-        self.write_until(true)
+        self.write_until(true, &[])
     }
 
     fn fill(&mut self, member: usize) {
@@ -245,10 +247,16 @@ impl World {
         self.members[member].fill_disks(FULL_SEGMENTS, trace);
     }
 
-    /// Writes until that is accepted, or refused, which must not take longer than [`DISKS_WITHIN_MS`].
-    fn write_until(&mut self, accepted: bool) -> Result<(), End> {
+    /// Writes until that is accepted, or refused, which must not take longer than [`DISKS_WITHIN_MS`]. The disks of the members
+    /// in `full` are filled again if they restart, as they do after they have copied a checkpoint.
+    fn write_until(&mut self, accepted: bool, full: &[usize]) -> Result<(), End> {
         let by_ms = self.now_ms + DISKS_WITHIN_MS;
         while self.now_ms <= by_ms {
+            for &member in full {
+                if !self.members[member].is_full {
+                    self.fill(member);
+                }
+            }
             let (told, refused) = (self.checker.newest_told(), self.refused);
             self.work_until("no member leads", |world| world.leader().is_some())?;
             let leader = self.leader().expect("just seen");
