@@ -91,7 +91,7 @@ impl Coordinator {
             silent_cores: SilentCores::new(core.core_count),
             epoch_start: EpochStart::default(),
             epoch_end: EpochEnd::default(),
-            replacement: LeaderReplacement::default(),
+            replacement: LeaderReplacement::new(core),
             leader_notes: LeaderNotes::default(),
         }
     }

@@ -166,8 +166,8 @@ impl Engine {
             PeerMessage::Raft(..)
                 if self.log.refuses(&message) || self.backpressure.refuses(core, &message) => {}
             PeerMessage::Raft(lane, message) => {
-                if lane == LaneId(0) {
-                    epoch::replacement::stand_instead(core, &message);
+                if let (LaneId(0), Some(coordinator)) = (lane, &mut self.coordinator) {
+                    coordinator.replacement.raft_message(core, &message);
                 }
                 if let Err(contradiction) = core.lane(lane).group.step(message) {
                     fx.contradiction = Some(contradiction);

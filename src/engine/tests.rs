@@ -54,6 +54,8 @@ struct Node {
     is_removed: bool,
     /// Requests and answers to other members.
     sent: Vec<(u64, PeerMessage)>,
+    /// Whether this member has asked for a pre-vote.
+    has_stood: bool,
     next: u64,
     now_ms: u64,
 }
@@ -122,6 +124,7 @@ impl Node {
             repairs: Vec::new(),
             is_removed: false,
             sent: Vec::new(),
+            has_stood: false,
             next: 1,
             now_ms: 0,
         };
@@ -160,6 +163,10 @@ impl Node {
             use PeerMessage::{Answered, Forward, Members};
             matches!(message, Forward { .. } | Answered { .. } | Members(_))
         };
+        self.has_stood |= fx.peers.iter().any(|(_, message)| {
+            let pre_vote = raft::eraftpb::MessageType::MsgRequestPreVote;
+            matches!(message, PeerMessage::Raft(_, message) if message.msg_type == pre_vote)
+        });
         self.sent.extend(fx.peers.into_iter().filter(|(_, message)| is_seen(message)));
         self.build = fx.build.or(self.build.take());
         for (to, message) in fx.mesh {

@@ -218,7 +218,7 @@ impl Group {
         self.node.raft.state == StateRole::Candidate
     }
 
-    /// Whether `message` asks for a pre-vote for the next term, and its sender lacks entries that this member has.
+    /// Whether `message` asks for a pre-vote for a later term, and its sender lacks entries that this member has.
     #[must_use]
     pub fn is_ahead_of_candidate(&self, message: &Message) -> bool {
         message.msg_type == MessageType::MsgRequestPreVote

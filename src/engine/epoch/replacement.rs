@@ -1,39 +1,51 @@
 //! On the coordinator: stands for election without waiting for the election timeout, if there is probably no leader.
 //!
 //! ```text
-//! the process of the leader has ended          until there is a new leader
-//! this member has started and hears no leader  for a second, or until an election has begun
-//! a member that lacks entries stands           once, because that member will not get this vote
+//! this member stands                                     again and again, until
+//! when the process of the leader has ended               there is a new leader
+//! when it has started and hears no leader                the election timeout takes over
+//! when it refuses a pre-vote, since it has more entries  (once for each refusal)
 //! ```
 //!
-//! Each attempt begins with a pre-vote, which members that have a leader ignore. So a wrong guess does no harm.
+//! Each attempt begins with a pre-vote, which fails while a majority hears a leader.
 //!
-//! All voters notice the end of the leader at the same time, and they may start at the same time. If all stood at once,
-//! each would vote for itself. So they stand one after the other, in the order of their numbers.
-
-use std::ops::Range;
+//! Several voters can have the same reason at the same time. If all stood at once, each would vote for itself. So they
+//! stand one after the other, in the order of their numbers.
 
 use crate::engine::Core;
-use crate::lane::RaftMessage;
+use crate::lane::{ELECTION_TICKS, RaftMessage};
 
-/// The first of the voters stands for election at once, the second one after this time, the
-/// third one after three times as much, and so on.
+/// When the leader has ended, the first of the other voters stands at once, the second one after this time, the third one
+/// after three times as much, and so on.
 const STAND_MS: u64 = 100;
 
-/// When a member stands that has started and hears no leader. A leader would have sent two heartbeats before, and the
-/// election timeout takes over afterwards.
-const AFTER_START_MS: Range<u64> = 200..1000;
+/// A member that has started waits for a heartbeat for so many ticks of the Raft clock.
+const LISTEN_TICKS: usize = 2;
 
-/// Since when this member misses a leader.
-#[derive(Default)]
+/// The reasons that this member has to stand early.
 pub struct LeaderReplacement {
     /// The leader of lane 0 whose process has ended, and when this was noticed, until there is a new leader.
     ended_leader: Option<(u64, u64)>,
-    /// The term of lane 0 at the first tick, and the time of that tick.
-    started: Option<(u64, u64)>,
+    planned: Option<Attempts>,
+}
+
+/// Attempts at the next ticks of the Raft clock, as long as there is no leader and no other member begins a term.
+struct Attempts {
+    /// The term of lane 0 in which they were planned.
+    term: u64,
+    wait_ticks: usize,
+    left: usize,
 }
 
 impl LeaderReplacement {
+    /// Plans the attempts after the start. There are several, because the others may not be connected yet.
+    pub fn new(core: &Core) -> LeaderReplacement {
+        let wait_ticks = LISTEN_TICKS + steps_to_wait(core, None);
+        let left = ELECTION_TICKS.saturating_sub(wait_ticks);
+        let planned = Attempts { term: core.term(), wait_ticks, left };
+        LeaderReplacement { ended_leader: None, planned: Some(planned) }
+    }
+
     /// The process of a member has ended, or cannot be reached. This function is called repeatedly
     /// while that is so. So the next voter stands when its time has come, and a voter that was not
     /// elected stands again.
@@ -46,45 +58,47 @@ impl LeaderReplacement {
         let Some((_, since_ms)) = self.ended_leader.filter(|(member, _)| *member == gone) else {
             return;
         };
-        if can_stand(core) {
-            stand_in_turn(core, since_ms, Some(gone));
-        } else {
+        if !can_stand(core) {
             self.ended_leader = None;
+        } else if core.now_ms >= since_ms + STAND_MS * steps_to_wait(core, Some(gone)) as u64 {
+            stand(core);
         }
     }
 
-    /// Called at each tick of the Raft clock, so a member that has started asks again while the others connect.
+    /// Called with each Raft message of lane 0, before the group gets it.
+    pub fn raft_message(&mut self, core: &Core, message: &RaftMessage) {
+        if core.lanes[0].group.is_ahead_of_candidate(message) && can_stand(core) {
+            let wait_ticks = steps_to_wait(core, Some(message.from));
+            self.planned.get_or_insert(Attempts { term: core.term(), wait_ticks, left: 1 });
+        }
+    }
+
+    /// Called at each tick of the Raft clock.
     pub fn tick(&mut self, core: &mut Core) {
-        let term = core.lanes[0].group.term();
-        let (first_term, since_ms) = *self.started.get_or_insert((term, core.now_ms));
-        let is_early = core.now_ms < since_ms + AFTER_START_MS.end;
-        if is_early && term == first_term && can_stand(core) && !core.members.is_alone {
-            stand_in_turn(core, since_ms + AFTER_START_MS.start, None);
+        self.planned.take_if(|it| it.left == 0 || it.term != core.term() || !can_stand(core));
+        let Some(planned) = &mut self.planned else { return };
+        if planned.wait_ticks > 0 {
+            planned.wait_ticks -= 1;
+            return;
         }
-    }
-}
-
-/// Called with each Raft message of lane 0, before the group gets it.
-pub fn stand_instead(core: &mut Core, message: &RaftMessage) {
-    let group = &core.lanes[0].group;
-    if group.is_ahead_of_candidate(message) && !group.stands_late() && can_stand(core) {
-        stand(core);
+        planned.left -= 1;
+        if !core.lanes[0].group.stands_late() {
+            stand(core);
+        }
     }
 }
 
 fn can_stand(core: &Core) -> bool {
-    core.lanes[0].group.leader().is_none() && core.members.has_vote()
+    core.lanes[0].group.leader().is_none() && core.members.has_vote() && !core.is_stopping()
 }
 
-/// Stands if the voters with lower numbers, except for one that is `gone`, have had their time since `since_ms`.
-fn stand_in_turn(core: &mut Core, since_ms: u64, gone: Option<u64>) {
+/// 0, 1, 3, 7, …, by the number of voters that stand before this one. `without` cannot be elected.
+fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
     let (voters, this) = (&core.members.voters.voters, core.members.id);
-    let before = voters.iter().filter(|voter| **voter < this && Some(**voter) != gone);
+    let before = voters.iter().filter(|voter| **voter < this && Some(**voter) != without);
     // All others stand before one that should not be elected.
     let before = before.count() + if core.lanes[0].group.stands_late() { voters.len() } else { 0 };
-    if core.now_ms >= since_ms + STAND_MS * ((1 << before.min(8)) - 1) {
-        stand(core);
-    }
+    (1 << before.min(8)) - 1
 }
 
 /// Begins a pre-vote, unless this member has won one and waits for the votes.

@@ -5,7 +5,7 @@ use raft::eraftpb::{Entry, MessageType};
 use super::image::build_damaged_image;
 use super::*;
 use crate::engine::message::Message;
-use crate::lane::{ELECTION_TICKS, RaftMessage, StoredKind};
+use crate::lane::{Cut, ELECTION_TICKS, RaftMessage, StoredKind};
 use crate::order::{EpochRecord, Epochs};
 use crate::release::{Downgrade, Release};
 use crate::request::{MemberChange, MemberError};
@@ -501,38 +501,44 @@ fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
     panic!("it is not refused");
 }
 
-/// Whether the member has asked for a pre-vote since the last call.
-fn has_stood(node: &mut Node) -> bool {
-    std::mem::take(&mut node.sent).iter().any(|(_, message)| {
-        matches!(message, PeerMessage::Raft(_, it) if it.msg_type == MessageType::MsgRequestPreVote)
-    })
+/// Whether the member stands for election at the next tick of the Raft clock.
+fn stands(node: &mut Node) -> bool {
+    node.tick(100);
+    std::mem::take(&mut node.has_stood)
+}
+
+/// Member `from` asks member `to` for a pre-vote, and its newest entry in lane 0 is `last`.
+fn pre_vote(from: u64, to: u64, last: Cut) -> PeerMessage {
+    let (msg_type, Cut { index, term: log_term }) = (MessageType::MsgRequestPreVote, last);
+    let term = log_term + 1;
+    let message = RaftMessage { msg_type, from, to, term, index, log_term, ..Default::default() };
+    PeerMessage::Raft(LaneId(0), message)
 }
 
 #[test]
 fn a_member_that_starts_and_hears_no_leader_stands_before_the_election_timeout() {
     let mut node = starting(None);
-    node.tick(0);
-    node.tick(100);
-    assert!(!has_stood(&mut node), "a leader may have sent no heartbeat yet");
-    for _ in 0..2 {
-        node.tick(100);
-        assert!(has_stood(&mut node), "the others may not have been connected before");
-    }
+    assert_eq!([(); 4].map(|()| stands(&mut node)), [false, false, true, true]);
+    node.turn(0, vec![Input::Stop]);
+    assert!(!stands(&mut node), "it would not lead for long");
 }
 
 #[test]
-fn a_member_stands_at_once_if_it_has_more_entries_than_one_that_stands() {
+fn a_member_stands_early_if_it_has_more_entries_than_one_that_stands() {
     let mut before = two();
     before.put(0, "a", "a");
     let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
     let last = node.engines[0].core.lanes[0].group.last();
-    for (index, stands) in [(last.index, false), (last.index - 1, true)] {
-        let (msg_type, term, log_term) = (MessageType::MsgRequestPreVote, last.term + 1, last.term);
-        let asks =
-            RaftMessage { msg_type, from: 3, to: 1, term, index, log_term, ..Default::default() };
-        node.hear(3, PeerMessage::Raft(LaneId(0), asks));
-        assert_eq!(has_stood(&mut node), stands);
-    }
+    // A leader is heard after the start, and then no more.
+    let (msg_type, term) = (MessageType::MsgHeartbeat, last.term);
+    let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term, ..Default::default() };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
+    assert!(!stands(&mut node));
+    node.engines[0].lose(LaneId(0));
+    node.hear(3, pre_vote(3, 1, last));
+    assert!(!stands(&mut node), "the other one can be elected");
+    node.hear(3, pre_vote(3, 1, Cut { index: last.index - 1, ..last }));
+    assert_eq!([(); 2].map(|()| stands(&mut node)), [true, false]);
 }
 
 #[test]
