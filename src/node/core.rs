@@ -362,7 +362,7 @@ impl<D: Disk> Drive<D> {
         // After both calls that start writes. A write that is noticed only at its end takes no time.
         self.writes.note(&log.stats(), metrics);
         if let Some(cuts) = self.effects.recycle.take()
-            && let Some(first) = retained.first_needed(&cuts)
+            && let Some(first) = retained.first_needed(&cuts, log.durable().0)
         {
             log.recycle_below(first)?;
             retained.recycled_below(log.oldest_segment());
@@ -551,10 +551,10 @@ fn append<D: Disk>(
 ) -> Option<Sequence> {
     let mut last = None;
     for (lane, stored) in records.drain(..) {
-        if let Some(index) = stored.entry_index() {
-            retained.append(log.position().segment, lane, index);
-        }
-        last = Some(log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]));
+        let segment = log.position().segment;
+        let sequence = log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
+        retained.logged(segment, lane, &stored, sequence.0);
+        last = Some(sequence);
         if stored.is_hard_state() {
             log.set_carry(lane.0, stored.kind as u8, &stored.head);
         }

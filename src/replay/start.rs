@@ -175,6 +175,13 @@ pub struct Recovery {
 }
 
 impl Recovery {
+    /// Whether a lane has entries that do not fit its checkpoint (R14). Until the record that voids them is durable, only
+    /// these entries themselves show that, so no segment may be recycled.
+    #[must_use]
+    pub fn begins_anew(&self) -> bool {
+        self.lanes.iter().any(|past| past.group.begins_anew())
+    }
+
     /// Merges the entries of all lanes, without the epochs after `epoch`.
     #[must_use]
     pub fn merge(&self, epoch: u64) -> Merge {

@@ -244,7 +244,7 @@ impl Member {
             if began_alone { recovery.whole().expect("nothing is lost") } else { recovery }
         };
         let recovery = drafted.unwrap_or_else(replayed);
-        let known = recovery.start.members.clone();
+        let (known, begins_anew) = (recovery.start.members.clone(), recovery.begins_anew());
         self.order = Arc::new(Order::new(self.lanes, cores));
         let mut groups: Vec<Vec<_>> = (0..cores).map(|_| Vec::new()).collect();
         for (lane, recovered) in (0..).map(LaneId).zip(recovery.lanes) {
@@ -274,7 +274,9 @@ impl Member {
         };
         for (log, retained) in logs.iter_mut().skip(usize::from(cores)) {
             // No core writes to this log, so this is the only time to recycle its segments.
-            if let Some(first) = retained.first_needed(&checkpoint.lanes) {
+            if let Some(first) =
+                retained.first_needed(&checkpoint.lanes, 0).filter(|_| !begins_anew)
+            {
                 log.recycle_below(first).expect("the disks work while logs are opened");
             }
         }
@@ -474,11 +476,10 @@ fn write_records(core: &mut Core, trace: Trace) {
     let mut last = None;
     for (lane, stored) in core.fx.records.drain(..) {
         trace.stored(core.who, lane, &stored);
-        if let Some(index) = stored.entry_index() {
-            core.retained.append(core.log.position().segment, lane, index);
-        }
-        let parts = [&stored.head[..], &stored.body[..]];
-        last = Some(core.log.append(lane.0, stored.kind as u8, &parts));
+        let segment = core.log.position().segment;
+        let sequence = core.log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
+        core.retained.logged(segment, lane, &stored, sequence.0);
+        last = Some(sequence);
         if stored.is_hard_state() {
             core.log.set_carry(lane.0, stored.kind as u8, &stored.head);
         }

@@ -464,7 +464,8 @@ impl World {
             }
         }
         let core = &mut member.cores[at];
-        if let Some(first) = recycle.and_then(|cuts| core.retained.first_needed(&cuts)) {
+        let durable = core.log.durable().0;
+        if let Some(first) = recycle.and_then(|cuts| core.retained.first_needed(&cuts, durable)) {
             trace.line(who, format_args!("removes the segments of its log below {first}"));
             // The core's next step returns the error again.
             let _ = core.log.recycle_below(first);

@@ -176,6 +176,7 @@ pub(crate) fn open(
     };
 
     let (open, retained, is_used) = (Vec::new(), Vec::new(), recovery.bytes > 0);
+    let begins_anew = recovery.begins_anew();
     let mut logs = Logs { open, retained, recovery, records: 0, bytes: 0, used_bytes: 0 };
     for (number, (mut log, read, retained)) in (0..).zip(opened) {
         logs.records += read.records;
@@ -188,7 +189,9 @@ pub(crate) fn open(
             // No core will write to this log, so unneeded segments must be removed now, and no file is kept for new ones.
             let failed = |source| Failure::Log { log: number, source };
             log.keep_spares(false).map_err(failed)?;
-            if let Some(first) = retained.first_needed(&checkpoint.lanes) {
+            if let Some(first) =
+                retained.first_needed(&checkpoint.lanes, 0).filter(|_| !begins_anew)
+            {
                 log.recycle_below(first).map_err(failed)?;
             }
             log.close().map_err(failed)?;
