@@ -14,7 +14,8 @@ use super::{Engine, checkpoint, epoch, members};
 use crate::auth::Login;
 use crate::keys::{CoreId, LaneId, Revision};
 use crate::lane::{Committed, Cut, RaftMessage};
-use crate::redo::Configuration;
+use crate::mvcc::VERSION_BYTES;
+use crate::redo::{Configuration, Reader, Seen};
 use crate::request::{Answer, Error, Request, RequestId};
 
 /// A message from one member to another.
@@ -89,13 +90,26 @@ pub enum PeerMessage {
 impl PeerMessage {
     /// The size of all log entries in the message.
     pub(super) fn entry_bytes(&self) -> usize {
+        self.sum_of_entries(<[u8]>::len)
+    }
+
+    /// About how much memory the versions in these entries need when they are installed. O(size of the entries).
+    pub(super) fn version_bytes(&self) -> usize {
+        self.sum_of_entries(|data| {
+            let (mut reader, mut versions) = (Reader::new(data), 0);
+            while let Ok(Some(seen)) = reader.record() {
+                if let Seen::Write { writes, .. } = seen {
+                    versions += writes.count();
+                }
+            }
+            data.len() + versions * VERSION_BYTES
+        })
+    }
+
+    fn sum_of_entries(&self, of: impl Fn(&[u8]) -> usize) -> usize {
         match self {
-            PeerMessage::Raft(_, message) => {
-                message.entries.iter().map(|entry| entry.data.len()).sum()
-            }
-            PeerMessage::SendEntries { entries, .. } => {
-                entries.iter().map(|entry| entry.data.len()).sum()
-            }
+            PeerMessage::Raft(_, message) => message.entries.iter().map(|it| of(&it.data)).sum(),
+            PeerMessage::SendEntries { entries, .. } => entries.iter().map(|it| of(&it.data)).sum(),
             _ => 0,
         }
     }

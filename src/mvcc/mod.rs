@@ -59,7 +59,7 @@ use version::Version;
 
 /// Memory that a version needs besides its key and value. Measured with keys of 16 bytes: 77 to 118 bytes, for keys
 /// with many versions and with two.
-const VERSION_BYTES: usize = 110;
+pub const VERSION_BYTES: usize = 110;
 
 /// The versions of a shard's keys.
 ///

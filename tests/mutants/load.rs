@@ -19,3 +19,12 @@ pub const MUTANTS: &[Mutant] = &[
         with: "let limit = limit.filter(|_| is_built && false);",
     },
 ];
+
+/// The simulation finds these when three members have that load.
+pub const OF_CLUSTER: &[Mutant] = &[Mutant {
+    name: "a follower takes all entries while its memory is used up",
+    rule: "load",
+    file: "src/engine/requests/backpressure.rs",
+    replace: "if !is_used_up ||",
+    with: "if true || !is_used_up ||",
+}];

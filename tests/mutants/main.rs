@@ -22,12 +22,13 @@ mod table;
 use table::Mutant;
 
 /// The simulations, each with its mutants. Every mutant must fail within these seeds.
-const SIMULATIONS: [(&[&str], &[Mutant]); 5] = [
+const SIMULATIONS: [(&[&str], &[Mutant]); 6] = [
     (&["--seeds", "12000"], table::MUTANTS),
     (&["--members", "3", "--seeds", "4000"], cluster::MUTANTS),
     (&["--members", "2", "--seeds", "4000"], cluster::TWO_MEMBERS),
     (&["--members", "3", "--follow", "--seeds", "1000"], cluster::FOLLOWING),
     (&["--load", "--seeds", "16"], load::MUTANTS),
+    (&["--load", "--members", "3", "--seeds", "16"], load::OF_CLUSTER),
 ];
 
 /// Modules that the simulation does not need. Without them, builds are faster.

@@ -72,7 +72,7 @@ impl Backpressure {
         if !is_used_up || core.leads() || message.entry_bytes() <= TAKEN_BYTES {
             return false;
         }
-        !self.take(message.entry_bytes(), core.now_ms)
+        !self.take(message.version_bytes(), core.now_ms)
     }
 
     /// Whether a request must wait. If not, it counts as written.
