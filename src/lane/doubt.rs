@@ -46,6 +46,14 @@ pub enum Contradiction {
         /// Its term at the leader, or the term of a later entry there.
         theirs: u64,
     },
+    /// A new leader has fewer revisions than the one before it.
+    #[error("epoch {epoch} begins at a lower revision than epoch {last} before it")]
+    Epoch {
+        /// The new epoch.
+        epoch: u64,
+        /// The one before it.
+        last: u64,
+    },
 }
 
 /// What to do with a message.

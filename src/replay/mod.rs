@@ -131,12 +131,11 @@ impl Merge {
     /// Adds an epoch that is recorded in lane 0. Records that it voids are not installed from now on. An epoch that is
     /// not newer than all others is ignored: it is known, or has no effect any more.
     ///
-    /// # Panics
+    /// # Errors
     /// If its cut is below that of the epoch before, since clients may have seen revisions up to there.
-    pub fn learn(&mut self, epoch: EpochRecord) {
-        if self.epochs.last().is_none_or(|last| last.epoch < epoch.epoch) {
-            self.epochs.push(epoch).expect("a new epoch does not cut below the one before");
-        }
+    pub fn learn(&mut self, epoch: EpochRecord) -> Result<(), epoch::OutOfOrder> {
+        let is_new = self.epochs.last().is_none_or(|last| last.epoch < epoch.epoch);
+        if is_new { self.epochs.push(epoch) } else { Ok(()) }
     }
 
     /// P of R5: the highest revision such that all revisions up to it were received.

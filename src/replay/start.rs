@@ -189,7 +189,8 @@ impl Recovery {
         let mut merge = Merge::new(*at, cuts, epochs.clone());
         for (lane, past) in (0..).map(LaneId).zip(&self.lanes) {
             let entries = past.entries(epoch);
-            epochs_in(&entries).for_each(|epoch| merge.learn(epoch));
+            let learned = epochs_in(&entries).try_for_each(|epoch| merge.learn(epoch));
+            learned.expect("checked when the logs were joined");
             merge.push(lane, entries.into());
         }
         merge

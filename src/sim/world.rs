@@ -19,6 +19,7 @@ use super::users::Users;
 use super::{Outcome, Plan, Random};
 use crate::engine::{Input, NeedsCheckpoint};
 use crate::keys::{CoreId, LaneId, Revision};
+use crate::lane::Contradiction;
 use crate::redo::Configuration;
 use crate::release::Release;
 use crate::request::{Answer, Error, MemberChange, Reply, Request, RequestId};
@@ -450,8 +451,13 @@ impl World {
         }
         let member = &mut self.members[member];
         let fx = &mut member.cores[at].fx;
-        if let Some(contradiction) = fx.contradiction.take().filter(|_| !self.plan.nonsense) {
-            return Err(Violation::new(format!("member {}: {contradiction}", member.id)));
+        match fx.contradiction.take() {
+            // No member with both epochs in its log can start again.
+            Some(Contradiction::Epoch { .. }) if self.plan.nonsense => self.plan.until_ms = 0,
+            Some(contradiction) if !self.plan.nonsense => {
+                return Err(Violation::new(format!("member {}: {contradiction}", member.id)));
+            }
+            _ => {}
         }
         fx.dropped.clear();
         let recycle = fx.recycle.take();

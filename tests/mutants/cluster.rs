@@ -67,8 +67,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "of epochs that are committed together only the newest counts",
         rule: "R5",
         file: "src/engine/epoch/follower.rs",
-        replace: "epochs_in(&piece).for_each(",
-        with: "epochs_in(&piece).last().into_iter().for_each(",
+        replace: "epochs_in(&piece).try_for_each(",
+        with: "epochs_in(&piece).last().into_iter().try_for_each(",
     },
     Mutant {
         name: "the last valid revision of an epoch is above a gap",

@@ -9,8 +9,8 @@ use super::Message;
 use crate::engine::reads::PartRead;
 use crate::engine::{Core, Effects, EpochRole, Frontier, LaneState};
 use crate::keys::{CoreId, LaneId, Revision};
-use crate::lane::{Committed, Cut};
-use crate::order::Epochs;
+use crate::lane::{Committed, Contradiction, Cut};
+use crate::order::{Epochs, OutOfOrder};
 use crate::redo::Record;
 use crate::replay::{CommittedEntries, Item, Merge, Proven, epochs_in};
 
@@ -91,11 +91,20 @@ impl Follower {
     }
 
     /// Receives entries that a lane of this member has committed.
-    pub fn receive(&mut self, core: &mut Core, lane: LaneId, piece: CommittedEntries) {
+    pub fn receive(
+        &mut self,
+        core: &mut Core,
+        lane: LaneId,
+        piece: CommittedEntries,
+        fx: &mut Effects,
+    ) {
         match core.role() {
             EpochRole::Following => {
                 if lane == LaneId(0) {
-                    epochs_in(&piece).for_each(|epoch| self.merge.learn(epoch));
+                    let learned = epochs_in(&piece).try_for_each(|epoch| self.merge.learn(epoch));
+                    if let Err(OutOfOrder { epoch, last }) = learned {
+                        fx.contradiction = Some(Contradiction::Epoch { epoch, last });
+                    }
                 }
                 self.merge.push(lane, piece);
                 core.want_turn();
@@ -261,7 +270,7 @@ impl Follower {
             send_piece(core, lane, &Arc::new(entries), fx);
         }
         for (lane, piece) in std::mem::take(&mut self.early) {
-            self.receive(core, lane, piece);
+            self.receive(core, lane, piece, fx);
         }
     }
 

@@ -113,7 +113,7 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
             engine.coordinate(|it, core| it.epoch_end.core_dropped(core, cuts, fx));
         }
         Message::Follow { at, cuts } => engine.follow(at, &cuts, fx),
-        Message::Committed { lane, piece } => engine.follower.receive(core, lane, piece),
+        Message::Committed { lane, piece } => engine.follower.receive(core, lane, piece, fx),
         Message::Frontier { by, frontier } => {
             let epoch = frontier.epoch;
             engine.follower.receive_frontier(core, frontier);
