@@ -4,7 +4,7 @@
 //! this member stands                                     again and again, until
 //! when the process of the leader has ended               there is a new leader
 //! when it has started and hears no leader                the election timeout takes over
-//! when it refuses a pre-vote, since it has more entries  (once for each refusal)
+//! when it refuses a pre-vote, since it has more entries  (one attempt)
 //! ```
 //!
 //! Each attempt begins with a pre-vote, which fails while a majority hears a leader.
@@ -29,7 +29,7 @@ pub struct LeaderReplacement {
     planned: Option<Attempts>,
 }
 
-/// Attempts at the next ticks of the Raft clock, as long as there is no leader and no other member begins a term.
+/// Attempts at the next ticks of the Raft clock, as long as there is no leader and no new term.
 struct Attempts {
     /// The term of lane 0 in which they were planned.
     term: u64,
@@ -38,7 +38,8 @@ struct Attempts {
 }
 
 impl LeaderReplacement {
-    /// Plans the attempts after the start. There are several, because the others may not be connected yet.
+    /// Plans the attempts after the start. The first voters repeat theirs, because the others may not be connected yet. Those
+    /// whose turn would come after the election timeout make none.
     pub fn new(core: &Core) -> LeaderReplacement {
         let wait_ticks = LISTEN_TICKS + steps_to_wait(core, None);
         let left = ELECTION_TICKS.saturating_sub(wait_ticks);
@@ -69,6 +70,7 @@ impl LeaderReplacement {
     pub fn raft_message(&mut self, core: &Core, message: &RaftMessage) {
         if core.lanes[0].group.is_ahead_of_candidate(message) && can_stand(core) {
             let wait_ticks = steps_to_wait(core, Some(message.from));
+            self.planned.take_if(|planned| planned.left == 0);
             self.planned.get_or_insert(Attempts { term: core.term(), wait_ticks, left: 1 });
         }
     }
