@@ -130,6 +130,8 @@ impl Checkpoints {
             }
             _ => sync_directory(data_dir).map_err(directory)?,
         }
+        // The last process may have ended just after it renamed the manifest, and this one removes what that replaces.
+        sync_directory(&path).map_err(directory)?;
         Checkpoints::read(data_dir, identity)
     }
 
