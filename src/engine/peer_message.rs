@@ -98,7 +98,7 @@ impl PeerMessage {
         self.sum_of_entries(|data| {
             let (mut reader, mut versions) = (Reader::new(data), 0);
             while let Ok(Some(seen)) = reader.record() {
-                if let Seen::Write { writes, .. } = seen {
+                if let Seen::Write { writes, .. } | Seen::Revoke { writes, .. } = seen {
                     versions += writes.count();
                 }
             }

@@ -47,7 +47,9 @@ pub enum Contradiction {
         theirs: u64,
     },
     /// A new leader has fewer revisions than the one before it.
-    #[error("epoch {epoch} begins at a lower revision than epoch {last} before it")]
+    #[error(
+        "epoch {epoch} begins at a lower revision than epoch {last} before it, so a member has lost data"
+    )]
     Epoch {
         /// The new epoch.
         epoch: u64,
