@@ -119,7 +119,7 @@ pub(super) fn hard_state(sequence: u64, state: &HardState) -> Stored {
     }
 }
 
-pub(super) fn reset(sequence: &mut u64, cut: Cut) -> Stored {
+fn reset(sequence: &mut u64, cut: Cut) -> Stored {
     *sequence += 1;
     let head = head(*sequence, cut.term, cut.index, 0);
     Stored { kind: StoredKind::Reset, head, body: Bytes::new() }
@@ -283,11 +283,10 @@ impl Recovered {
     #[must_use]
     pub fn replace_from(&self, index: u64, term: u64, data: Vec<u8>) -> Vec<Stored> {
         let mut sequence = self.sequence;
-        let anew = self.begins_anew().then(|| reset(&mut sequence, self.cut));
         let state = HardState { term, commit: index - 1, ..Default::default() };
         let entry = Entry { term, index, data: data.into(), ..Default::default() };
         let state = hard_state(sequence, &state);
-        anew.into_iter().chain([state, self::entry(&mut sequence, &entry, index)]).collect()
+        vec![state, self::entry(&mut sequence, &entry, index)]
     }
 
     /// Entries up to this index are known to be committed.
@@ -326,6 +325,12 @@ impl Recovered {
     #[must_use]
     pub fn begins_anew(&self) -> bool {
         self.conflict.is_some()
+    }
+
+    /// If the lane begins anew: the record that says so. It must be durable before any other record of the lane is written,
+    /// and before a segment is recycled, which could remove the entry that shows the conflict.
+    pub fn take_reset(&mut self) -> Option<Stored> {
+        self.conflict.take().map(|_| reset(&mut self.sequence, self.cut))
     }
 
     /// All entries after the cut: index, term and data, oldest first.

@@ -121,9 +121,6 @@ pub struct Group {
     has_stored: bool,
     /// The newest commit index in the log.
     logged_commit: u64,
-    /// If set, the lane continues after this entry, and the next record for the log must be a reset
-    /// (`StoredKind::Reset`).
-    anew: Option<Cut>,
     /// See [`Group::stand_late`].
     stands_late: bool,
 }
@@ -138,7 +135,7 @@ impl Group {
     #[must_use]
     pub fn new(lane: LaneId, id: u64, voters: &Voters, recovered: Recovered) -> Group {
         let (sequence, logged_commit) = (recovered.sequence, recovered.committed());
-        let anew = recovered.begins_anew().then(|| recovered.cut());
+        assert!(!recovered.begins_anew(), "the start has logged the reset");
         let config = Config {
             id,
             election_tick: ELECTION_TICKS,
@@ -162,7 +159,7 @@ impl Group {
         let quiet = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, storage, &quiet)
             .expect("the configuration is valid and the log has been checked");
-        Group { lane, node, sequence, has_stored: false, logged_commit, anew, stands_late: false }
+        Group { lane, node, sequence, has_stored: false, logged_commit, stands_late: false }
     }
 
     /// Which lane this is.
@@ -519,8 +516,6 @@ impl Group {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
             out.ready = Some(ready.number());
-            let anew = self.anew.take().map(|cut| log::reset(&mut self.sequence, cut));
-            out.stored.extend(anew);
             let mut messages = ready.take_messages();
             self.name_acknowledged(&mut messages);
             out.messages.append(&mut messages);

@@ -553,7 +553,9 @@ fn append<D: Disk>(
     for (lane, stored) in records.drain(..) {
         let segment = log.position().segment;
         let sequence = log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
-        retained.logged(segment, lane, &stored, sequence.0);
+        if let Some(index) = stored.entry_index() {
+            retained.append(segment, lane, index, sequence.0);
+        }
         last = Some(sequence);
         if stored.is_hard_state() {
             log.set_carry(lane.0, stored.kind as u8, &stored.head);

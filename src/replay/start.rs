@@ -21,7 +21,7 @@ use super::{Merge, epochs_in};
 use crate::checkpoint::Manifest;
 use crate::control::ControlState;
 use crate::keys::{LaneId, Revision};
-use crate::lane::{Committed, Cut, Damaged, Recovered};
+use crate::lane::{Committed, Cut, Damaged, Recovered, Stored};
 use crate::mvcc::base::Base;
 use crate::order::{EpochRecord, Epochs, OutOfOrder};
 use crate::redo::{Configuration, Control, Malformed, Reader, Record, Seen};
@@ -175,11 +175,10 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Whether a lane has entries that do not fit its checkpoint (R14). Until the record that voids them is durable, only
-    /// these entries themselves show that, so no segment may be recycled.
-    #[must_use]
-    pub fn begins_anew(&self) -> bool {
-        self.lanes.iter().any(|past| past.group.begins_anew())
+    /// The records that a start must make durable first: see [`Recovered::take_reset`].
+    pub fn take_resets(&mut self) -> Vec<(LaneId, Stored)> {
+        let lanes = (0..).map(LaneId).zip(&mut self.lanes);
+        lanes.filter_map(|(lane, past)| Some((lane, past.group.take_reset()?))).collect()
     }
 
     /// Merges the entries of all lanes, without the epochs after `epoch`.

@@ -224,12 +224,6 @@ impl Member {
         let cores = 1 + random.below(DISKS as u64) as u16;
         let salt = random.number();
         let (records, mut logs) = open(&self.disks, self.lanes, salt, self.sizes);
-        for disk in &self.disks {
-            disk.set_pace(Pace::Stepwise);
-            if plan.disk_faults && random.one_in(4) {
-                disk.set_odds(Odds { failed: 3000, short: 1000, ..Odds::default() });
-            }
-        }
         let (checkpoint, base) = self.checkpoints.load();
         let began_alone = self.configuration == Configuration::single(self.id);
         let others = checkpoint.members.as_ref().map_or(0, |known| known.members.len() - 1);
@@ -243,8 +237,19 @@ impl Member {
             let recovery = recover(records, &checkpoint).expect("logs and checkpoint are valid");
             if began_alone { recovery.whole().expect("nothing is lost") } else { recovery }
         };
-        let recovery = drafted.unwrap_or_else(replayed);
-        let (known, begins_anew) = (recovery.start.members.clone(), recovery.begins_anew());
+        let mut recovery = drafted.unwrap_or_else(replayed);
+        for (lane, reset) in recovery.take_resets() {
+            let (log, _) = &mut logs[usize::from(lane.0 % cores)];
+            log.append(lane.0, reset.kind as u8, &[&reset.head]);
+            log.flush().expect("the disks work while logs are opened");
+        }
+        for disk in &self.disks {
+            disk.set_pace(Pace::Stepwise);
+            if plan.disk_faults && random.one_in(4) {
+                disk.set_odds(Odds { failed: 3000, short: 1000, ..Odds::default() });
+            }
+        }
+        let known = recovery.start.members.clone();
         self.order = Arc::new(Order::new(self.lanes, cores));
         let mut groups: Vec<Vec<_>> = (0..cores).map(|_| Vec::new()).collect();
         for (lane, recovered) in (0..).map(LaneId).zip(recovery.lanes) {
@@ -274,9 +279,7 @@ impl Member {
         };
         for (log, retained) in logs.iter_mut().skip(usize::from(cores)) {
             // No core writes to this log, so this is the only time to recycle its segments.
-            if let Some(first) =
-                retained.first_needed(&checkpoint.lanes, 0).filter(|_| !begins_anew)
-            {
+            if let Some(first) = retained.first_needed(&checkpoint.lanes, 0) {
                 log.recycle_below(first).expect("the disks work while logs are opened");
             }
         }
@@ -479,7 +482,9 @@ fn write_records(core: &mut Core, trace: Trace) {
         trace.stored(core.who, lane, &stored);
         let segment = core.log.position().segment;
         let sequence = core.log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
-        core.retained.logged(segment, lane, &stored, sequence.0);
+        if let Some(index) = stored.entry_index() {
+            core.retained.append(segment, lane, index, sequence.0);
+        }
         last = Some(sequence);
         if stored.is_hard_state() {
             core.log.set_carry(lane.0, stored.kind as u8, &stored.head);
@@ -519,7 +524,7 @@ fn open(disks: &[MemoryDisk], lanes: u16, salt: u64, sizes: Sizes) -> (Records, 
         let mut retained = Retained::default();
         let opened = Log::open(disk.clone(), options, |record| {
             if let Some(index) = entry_index(record.kind, record.payload) {
-                retained.append(record.segment, LaneId(record.lane), index);
+                retained.append(record.segment, LaneId(record.lane), index, 0);
             }
             records[usize::from(record.lane)].push((record.kind, record.payload.clone()));
         });

@@ -58,15 +58,24 @@ impl Logs {
         let cores = self.open.len();
         for (lane, record) in records {
             let log = usize::from(lane.0) % cores;
-            self.open[log].append(lane.0, record.kind as u8, &[&record.head, &record.body]);
-            let flushed = self.open[log].flush();
-            flushed.map_err(|source| Failure::Log { log: log as u16, source })?;
+            write_durably(&mut self.open[log], log as u16, *lane, record)?;
         }
         for (log, open) in (0..).zip(self.open) {
             open.close().map_err(|source| Failure::Log { log, source })?;
         }
         Ok(())
     }
+}
+
+/// Appends a record to the log with this number, and waits until it is durable.
+fn write_durably<D: cored_wal::disk::Disk>(
+    log: &mut Log<D>,
+    number: u16,
+    lane: LaneId,
+    record: &Stored,
+) -> Result<(), Failure> {
+    log.append(lane.0, record.kind as u8, &[&record.head, &record.body]);
+    log.flush().map(drop).map_err(|source| Failure::Log { log: number, source })
 }
 
 /// The directory of the logs, which this process has locked. Opens their disks.
@@ -161,7 +170,7 @@ pub(crate) fn open(
     } else {
         None
     };
-    let (opened, recovery) = match drafted {
+    let (mut opened, mut recovery) = match drafted {
         Some(drafted) => drafted,
         None => {
             if is_alone {
@@ -175,10 +184,13 @@ pub(crate) fn open(
         }
     };
 
+    for (lane, record) in recovery.take_resets() {
+        let log = lane.0 % cores;
+        write_durably(&mut opened[usize::from(log)].0, log, lane, &record)?;
+    }
     let (open, retained, is_used) = (Vec::new(), Vec::new(), recovery.bytes > 0);
-    let begins_anew = recovery.begins_anew();
     let mut logs = Logs { open, retained, recovery, records: 0, bytes: 0, used_bytes: 0 };
-    for (number, (mut log, read, retained)) in (0..).zip(opened) {
+    for (number, (mut log, read, mut retained)) in (0..).zip(opened) {
         logs.records += read.records;
         logs.bytes += read.bytes;
         logs.used_bytes += if is_used { read.used_bytes } else { 0 };
@@ -189,9 +201,7 @@ pub(crate) fn open(
             // No core will write to this log, so unneeded segments must be removed now, and no file is kept for new ones.
             let failed = |source| Failure::Log { log: number, source };
             log.keep_spares(false).map_err(failed)?;
-            if let Some(first) =
-                retained.first_needed(&checkpoint.lanes, 0).filter(|_| !begins_anew)
-            {
+            if let Some(first) = retained.first_needed(&checkpoint.lanes, 0) {
                 log.recycle_below(first).map_err(failed)?;
             }
             log.close().map_err(failed)?;
@@ -421,7 +431,7 @@ fn read(
             return stranger = Some(record.lane);
         }
         if let Some(index) = entry_index(record.kind, record.payload) {
-            retained.append(record.segment, LaneId(record.lane), index);
+            retained.append(record.segment, LaneId(record.lane), index, 0);
         }
         lanes.record(usize::from(record.lane), record.kind, record.payload.clone());
     });

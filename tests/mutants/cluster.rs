@@ -279,9 +279,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a lane that begins again after a checkpoint does not log that",
         rule: "R14",
-        file: "src/lane/mod.rs",
-        replace: "self.anew.take().map(",
-        with: "self.anew.take().filter(|_| false).map(",
+        file: "src/lane/log.rs",
+        replace: "self.conflict.take().map(",
+        with: "self.conflict.take().filter(|_| false).map(",
     },
     Mutant {
         name: "the next change of members does not wait for all lanes",
