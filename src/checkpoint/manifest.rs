@@ -65,8 +65,7 @@ pub struct Needs {
     /// The revision of its own checkpoint.
     pub at: Revision,
     /// Per lane an entry up to which the checkpoint must contain everything. For lane 0 it is at least the last one in its
-    /// own checkpoint. For the other lanes it is 0, except for one whose entries the member lacks. There are at least two
-    /// elements if it lacks entries, also of lane 0, and one if it only wants to replace damaged keys.
+    /// own checkpoint. For the other lanes it is 0, except for one whose entries the member lacks.
     pub cuts: Vec<u64>,
 }
 
@@ -75,8 +74,9 @@ impl Needs {
     #[must_use]
     pub fn with(mut self, lane: LaneId, index: u64) -> Needs {
         let lane = usize::from(lane.0);
-        let least = (lane + 1).max(if index > 0 { 2 } else { 1 });
-        self.cuts.resize(self.cuts.len().max(least), 0);
+        if self.cuts.len() <= lane {
+            self.cuts.resize(lane + 1, 0);
+        }
         self.cuts[lane] = self.cuts[lane].max(index);
         self
     }
@@ -113,25 +113,22 @@ impl Manifest {
     }
 
     /// Whether another member can continue with this checkpoint, or with its own one and the cuts of this:
-    /// see [`Manifest::join`]. No newer checkpoint of this member can have more than its `watermark`.
+    /// see [`Manifest::join`].
     #[must_use]
-    pub fn has(&self, needs: &Needs, watermark: Revision) -> bool {
+    pub fn has(&self, needs: &Needs) -> bool {
         let mut cuts = self.cuts.iter().map(|cut| cut.index).zip(needs.cuts.iter().copied());
         let has_control = cuts.next().is_none_or(|(has, needed)| has >= needed);
         let has_entries = cuts.all(|(has, needed)| has >= needed);
         let needs_only_cuts =
             self.at <= needs.at && needs.cuts.iter().skip(1).any(|&index| index > 0);
-        // The watermark may not rise before the other member has these entries of lane 0.
-        let needs_only_control = needs.cuts.len() > 1 && watermark < needs.at;
-        has_entries
-            && (has_control && (self.at >= needs.at || needs_only_control) || needs_only_cuts)
+        has_entries && (self.at >= needs.at && has_control || needs_only_cuts)
     }
 
     /// Returns the checkpoint with which a member continues that has `own` and has received `theirs`, and whether its keys
     /// are those of `theirs`. `None` if the two do not fit together.
     ///
     /// The one with the higher revision has all writes of the other one. So it also contains all entries up to the cuts of
-    /// the other one, except in lane 0, which has records without a revision. These are in the control state.
+    /// the other one, except in lane 0, which has records without a revision.
     #[must_use]
     pub fn join(own: Option<&Manifest>, theirs: Manifest) -> Option<(Manifest, bool)> {
         let Some(own) = own else { return Some((theirs, true)) };
@@ -140,10 +137,6 @@ impl Manifest {
             return None;
         }
         let (mut joined, other) = if is_newer { (theirs, own) } else { (own.clone(), &theirs) };
-        if other.has_later_control_than(&joined) {
-            (joined.cuts[0], joined.compacted) = (other.cuts[0], other.compacted);
-            joined.control.clone_from(&other.control);
-        }
         for (cut, other) in joined.cuts.iter_mut().zip(&other.cuts).skip(1) {
             if other.index > cut.index {
                 *cut = *other;
@@ -152,34 +145,12 @@ impl Manifest {
         Some((joined, is_newer))
     }
 
-    /// A control state can contain records after its cut. Most are just applied again from the log, but a start needs all
-    /// epochs and compactions that its keys have seen, and must not forget a list of members.
-    fn has_later_control_than(&self, other: &Manifest) -> bool {
-        let ((epoch, list), (other_epoch, other_list)) = (self.newest(), other.newest());
-        self.cuts[0].index > other.cuts[0].index
-            && self.compacted >= other.compacted
-            && epoch >= other_epoch
-            && list >= other_list
-    }
-
-    /// The newest epoch in the control state, and the version of its list of members.
-    fn newest(&self) -> (u64, u64) {
-        self.records().fold((0, 0), |(epoch, list), record| match record {
-            Seen::Other(Record::Epoch { epoch, .. }) => (epoch, list),
-            Seen::Other(Record::Members(members)) => (epoch, members.version),
-            _ => (epoch, list),
-        })
-    }
-
-    fn records(&self) -> impl Iterator<Item = Seen<'_>> {
-        let mut records = Reader::new(&self.control);
-        std::iter::from_fn(move || records.record().ok().flatten())
-    }
-
     /// Members of this release can read the checkpoint: the version that the cluster had when it was made.
     #[must_use]
     pub fn release(&self) -> Release {
-        let versions = self.records().filter_map(|record| match record {
+        let mut records = Reader::new(&self.control);
+        let versions = std::iter::from_fn(|| records.record().ok().flatten());
+        let versions = versions.filter_map(|record| match record {
             Seen::Other(Record::Control { control: Control::Version(version), .. }) => {
                 Some(version)
             }

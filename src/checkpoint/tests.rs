@@ -95,24 +95,17 @@ fn two_members_that_are_each_ahead_of_the_other_can_continue() {
     };
     // Each has forgotten entries that the other one lacks, in another lane.
     let (older, newer) = (with(7, [4, 9, 2]), with(8, [4, 5, 6]));
-    assert!(older.has(&newer.needs().with(LaneId(1), 8), Revision::MAX), "its cuts are enough");
+    assert!(older.has(&newer.needs().with(LaneId(1), 8)), "its cuts are enough");
     assert_eq!(Manifest::join(Some(&newer), older.clone()), Some((with(8, [4, 9, 6]), false)));
-    assert!(newer.has(&older.needs().with(LaneId(2), 5), Revision::MAX));
+    assert!(newer.has(&older.needs().with(LaneId(2), 5)));
     assert_eq!(Manifest::join(Some(&older), newer.clone()), Some((with(8, [4, 9, 6]), true)));
 
-    assert!(
-        !older.has(&newer.needs().with(LaneId(1), 10), Revision::MAX),
-        "it does not have that entry"
-    );
-    assert!(!older.has(&newer.needs(), Revision::MAX), "keys are needed, not only cuts");
+    assert!(!older.has(&newer.needs().with(LaneId(1), 10)), "it does not have that entry");
+    assert!(!older.has(&newer.needs()), "keys are needed, not only cuts");
     // Control records have no revision, so the newer one may lack some of them.
     let ahead = with(7, [5, 0, 0]);
-    assert!(!newer.has(&ahead.needs().with(LaneId(2), 5), Revision::MAX));
+    assert!(!newer.has(&ahead.needs().with(LaneId(2), 5)));
     assert_eq!(Manifest::join(Some(&ahead), newer.clone()), None);
-    assert!(!ahead.has(&newer.needs().with(LaneId(0), 5), Revision::MAX));
-    // The member that is ahead in lane 0 was elected, and cannot commit without the other one.
-    assert!(ahead.has(&newer.needs().with(LaneId(0), 5), Revision(7)));
-    assert!(!ahead.has(&newer.needs(), Revision(7)), "damaged keys need keys");
-    assert_eq!(Manifest::join(Some(&newer), ahead), Some((with(8, [5, 5, 6]), false)));
+    assert!(!ahead.has(&newer.needs().with(LaneId(0), 5)));
     assert_eq!(Manifest::join(None, newer.clone()), Some((newer, true)));
 }

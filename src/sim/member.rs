@@ -349,9 +349,8 @@ impl Member {
         &mut self,
         (checkpoints, remembered): &(Checkpoints, Vec<HistoryEntry>),
         behind: NeedsCheckpoint,
-        watermark: Revision,
     ) -> bool {
-        let taken = self.release.run(|| self.checkpoints.take(checkpoints, behind, watermark));
+        let taken = self.release.run(|| self.checkpoints.take(checkpoints, behind));
         if taken == Some(true) {
             self.remembered.clone_from(remembered);
         }

@@ -49,7 +49,7 @@ impl Outgoing {
         let found = self.newest.wait_for(self.made_within, |found| {
             let is_enough = found.is_some_and(|found| {
                 let cuts = found.manifest.cuts.iter().map(|cut| cut.index);
-                found.manifest.has(needs, self.order.watermark())
+                found.manifest.has(needs)
                     && found.manifest.release() <= release
                     && self.order.has_all_after(cuts)
             });
