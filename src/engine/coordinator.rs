@@ -100,7 +100,7 @@ impl Coordinator {
     pub(super) fn begin(&mut self, core: &Core) {
         self.leading.proposed.begin(core);
         self.leading.transfer.begin(core);
-        self.leading.disks.begin(core.now_ms);
+        self.leading.disks.begin(core.now_ms());
         self.compaction.begin(core.control.compacted);
         self.leases.begin(core);
     }
@@ -426,7 +426,7 @@ impl Coordinator {
     fn end_deadlock(&self, core: &mut Core, fx: &mut Effects) {
         let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
         if self.checkpoint.awaits().is_some()
-            && self.moves.waits_for_quorum(core.now_ms)
+            && self.moves.waits_for_quorum(core.now_ms())
             && core.members.others().any(is_behind)
         {
             core.give_up_lead(None, "the others cannot go on without a new checkpoint", fx);

@@ -86,7 +86,7 @@ pub(super) struct Core {
     /// The events of this turn, for the cores whose clients watch the keys.
     pub(super) outgoing: Outgoing,
     next_operation: u64,
-    pub(super) now_ms: u64,
+    now_ms: u64,
     readiness: Readiness,
     is_stopping: bool,
     /// Why this member has just given the lead up, or no longer follows the leader. For the log.
@@ -130,6 +130,16 @@ impl Core {
             wants_turn: true,
             turn_watermark: Revision::ZERO,
         }
+    }
+
+    /// The time in milliseconds. It never falls.
+    pub(super) fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// Sets the time, unless it is later already.
+    pub(super) fn advance(&mut self, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
     }
 
     /// Whether this is the core of lane 0, which has the coordinator.

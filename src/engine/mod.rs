@@ -199,7 +199,7 @@ impl Engine {
 
     /// Processes one input.
     pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {
-        self.core.now_ms = self.core.now_ms.max(now_ms);
+        self.core.advance(now_ms);
         let Engine { core, reads, .. } = self;
         match input {
             Input::Request(id, request) => self.request(id, request, fx),
@@ -237,7 +237,7 @@ impl Engine {
     /// Ends a turn: proposes the new records, raises the watermark, and releases the answers that
     /// it covers.
     pub fn flush(&mut self, now_ms: u64, fx: &mut Effects) {
-        self.core.now_ms = self.core.now_ms.max(now_ms);
+        self.core.advance(now_ms);
         self.log.compare_disks(&self.core);
         self.continue_transfer(fx);
         self.check_lead(fx);
@@ -487,12 +487,12 @@ impl Engine {
     fn tick(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         core.control.forget_ended(core.order.watermark());
-        if core.now_ms >= self.raft_tick_due_ms {
+        if core.now_ms() >= self.raft_tick_due_ms {
             // As in etcd, a heartbeat is late after twice its interval.
-            let is_late = core.now_ms > self.raft_tick_due_ms + self.raft_tick_ms;
+            let is_late = core.now_ms() > self.raft_tick_due_ms + self.raft_tick_ms;
             let sends = core.is_coordinator() && core.leads() && !core.members.is_alone;
             self.late_heartbeats += u64::from(is_late && sends);
-            self.raft_tick_due_ms = core.now_ms + self.raft_tick_ms;
+            self.raft_tick_due_ms = core.now_ms() + self.raft_tick_ms;
             // Only lane 0 starts an election after a timeout (R4).
             let ticks =
                 |state: &&mut LaneState| state.lane() == LaneId(0) || state.group.is_leader();
@@ -504,7 +504,7 @@ impl Engine {
                 coordinator.leading.members.log_marks(core);
             }
             if !core.members.is_alone && core.leads() {
-                let is_copied = core.order.is_copied(core.now_ms);
+                let is_copied = core.order.is_copied(core.now_ms());
                 let most = if is_copied { self.copied_bytes_max } else { self.kept_bytes_max };
                 epoch::frontier::publish_replicated(core, most);
                 transfer::tell_behind(core, fx);
@@ -516,8 +516,8 @@ impl Engine {
         self.log.tick(core, fx);
         let is_all_proven = self.follower.is_all_proven();
         let answers_alone = self.forwarding.begin_to_answer_alone(core, is_all_proven);
-        if self.log.hangs(core.now_ms, self.raft_tick_ms) {
-            core.order.note_hang(core.now_ms);
+        if self.log.hangs(core.now_ms(), self.raft_tick_ms) {
+            core.order.note_hang(core.now_ms());
         }
         if self.forwarding.tick(core, fx) || answers_alone {
             self.start_waiting(fx);

@@ -47,7 +47,7 @@ pub(super) struct Watches {
 }
 
 fn hub_now(core: &Core, watermark: Revision) -> Now {
-    Now { watermark, compacted: core.control.compacted, now_ms: core.now_ms }
+    Now { watermark, compacted: core.control.compacted, now_ms: core.now_ms() }
 }
 
 impl Watches {

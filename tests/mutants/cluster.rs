@@ -39,8 +39,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a member that cannot take all lanes keeps lane 0",
         rule: "R4",
         file: "src/engine/epoch/change.rs",
-        replace: "if core.now_ms >= self.since_ms + SERVES_WITHIN_MS &&",
-        with: "if core.now_ms >= self.since_ms.max(u64::MAX - SERVES_WITHIN_MS) + SERVES_WITHIN_MS &&",
+        replace: "if core.now_ms() >= self.since_ms + SERVES_WITHIN_MS &&",
+        with: "if core.now_ms() >= self.since_ms.max(u64::MAX - SERVES_WITHIN_MS) + SERVES_WITHIN_MS &&",
     },
     Mutant {
         name: "members that have a leader do not vote in the other lanes",
@@ -252,8 +252,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a new leader gives leases less time than was logged",
         rule: "R13",
         file: "src/engine/control/leases.rs",
-        replace: "self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms);",
-        with: "self.ends.clock.grant(lease, ttl_s.min(1), left_s, core.now_ms);",
+        replace: "self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms());",
+        with: "self.ends.clock.grant(lease, ttl_s.min(1), left_s, core.now_ms());",
     },
     Mutant {
         name: "a checkpoint that the quorum needs waits for a move",
@@ -379,7 +379,7 @@ pub const MUTANTS: &[Mutant] = &[
         rule: "R6",
         file: "src/engine/transfer/disk_comparison.rs",
         replace: "let found = if hangs {",
-        with: "let found = if hangs && core.now_ms == 0 {",
+        with: "let found = if hangs && core.now_ms() == 0 {",
     },
     Mutant {
         name: "a member that has lost its disk votes under its old number",

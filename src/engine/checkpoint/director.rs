@@ -255,7 +255,7 @@ impl Checkpointing {
                 }
             }
             Stage::Building { build, retry_at_ms }
-                if retry_at_ms.is_some_and(|at| at <= core.now_ms) =>
+                if retry_at_ms.is_some_and(|at| at <= core.now_ms()) =>
             {
                 *retry_at_ms = None;
                 build.compact(compacted);
@@ -281,7 +281,7 @@ impl Checkpointing {
         if !self.is_quick() {
             return;
         }
-        self.stop_ms = Some(core.now_ms + STOP_MS);
+        self.stop_ms = Some(core.now_ms() + STOP_MS);
         if matches!(self.stage, Stage::Idle) && self.grown.log_bytes >= STOP_MIN_BYTES {
             self.decide("the member stops", core, fx);
         }
@@ -289,7 +289,7 @@ impl Checkpointing {
 
     /// While the member stops: gives up the last checkpoint if it takes longer than [`STOP_MS`].
     pub fn stop_tick(&mut self, core: &Core) {
-        self.stop_ms.take_if(|at| *at <= core.now_ms);
+        self.stop_ms.take_if(|at| *at <= core.now_ms());
     }
 
     /// Begins a checkpoint for this reason.
@@ -410,7 +410,7 @@ impl Checkpointing {
             unreachable!("one checkpoint is built at a time")
         };
         let Some(base) = base else {
-            *retry_at_ms = Some(core.now_ms + RETRY_MS);
+            *retry_at_ms = Some(core.now_ms() + RETRY_MS);
             self.stop_ms = None;
             return self.limit_writes(core, fx);
         };

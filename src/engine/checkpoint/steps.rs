@@ -64,7 +64,7 @@ pub fn swap(
     fx: &mut Effects,
 ) {
     let mut dropped = Vec::new();
-    let is_copied = core.order.is_copied(core.now_ms);
+    let is_copied = core.order.is_copied(core.now_ms());
     for state in &mut core.lanes {
         dropped.push(state.shard.swap(Arc::clone(base)));
         let index = cuts[usize::from(state.lane().0)].index;

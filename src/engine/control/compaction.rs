@@ -46,7 +46,7 @@ impl Compaction {
     /// Called from time to time while another member compacts.
     pub fn watch(&mut self, core: &Core) {
         if let Some(schedule) = &mut self.schedule {
-            schedule.watch(core.now_ms, core.order.watermark());
+            schedule.watch(core.now_ms(), core.order.watermark());
         }
     }
 
@@ -86,7 +86,7 @@ impl Compaction {
 
     /// Begins an automatic compaction, if it is time.
     pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords, fx: &mut Effects) {
-        let (now_ms, current) = (core.now_ms, core.order.watermark());
+        let (now_ms, current) = (core.now_ms(), core.order.watermark());
         if core.control.alarms.follows() {
             return self.watch(core);
         }
@@ -113,7 +113,7 @@ impl Compaction {
 
     /// An automatic compaction that began at `began_ms` is in effect.
     pub fn auto_compacted(&mut self, core: &Core, at: Revision, began_ms: u64, fx: &mut Effects) {
-        let (now_ms, current) = (core.now_ms, core.order.watermark());
+        let (now_ms, current) = (core.now_ms(), core.order.watermark());
         if let Some(schedule) = &mut self.schedule {
             schedule.ended(at, true, now_ms, current);
         }

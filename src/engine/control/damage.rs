@@ -70,9 +70,9 @@ impl Coordinator {
             proposed.raise(core, records, self.member_id, AlarmType::Corrupt as i32)
         } else {
             // The request can fail, so the fault is kept until the alarm is in effect.
-            let is_due = !core.members.is_alone && self.damage.alarm_due_ms <= core.now_ms;
+            let is_due = !core.members.is_alone && self.damage.alarm_due_ms <= core.now_ms();
             if is_due {
-                self.damage.alarm_due_ms = core.now_ms + ALARM_AGAIN_MS;
+                self.damage.alarm_due_ms = core.now_ms() + ALARM_AGAIN_MS;
                 fx.raise_corrupt = true;
             }
             is_due
@@ -87,12 +87,12 @@ impl Damage {
     /// Asks for the checkpoint of another member, if there is one.
     fn ask_for_repair(&mut self, core: &Core, fx: &mut Effects) {
         let others: Vec<u64> = core.members.others().collect();
-        if others.is_empty() || core.now_ms < self.ask_due_ms {
+        if others.is_empty() || core.now_ms() < self.ask_due_ms {
             return;
         }
         fx.repair_from = Some(others[self.asks / ASKS_OF_MEMBER % others.len()]);
         self.asks += 1;
         let wait_ms = if self.asks < SOON_MAX { ASK_MS } else { ASK_LATER_MS };
-        self.ask_due_ms = core.now_ms + wait_ms;
+        self.ask_due_ms = core.now_ms() + wait_ms;
     }
 }

@@ -75,7 +75,7 @@ impl Engine {
             Control::Grant { .. } | Control::Remaining(_) if !core.leads() => {}
             Control::Grant { lease, ttl_s } => {
                 if let Some(coordinator) = &mut self.coordinator {
-                    coordinator.leases.ends.clock.grant(lease, ttl_s, 0, core.now_ms);
+                    coordinator.leases.ends.clock.grant(lease, ttl_s, 0, core.now_ms());
                 }
             }
             Control::Remaining(leases) => {

@@ -81,10 +81,10 @@ impl OwnDisk {
     /// Tells the leader whether the disk is full.
     fn tell(&mut self, core: &Core, fx: &mut Effects) {
         let leader = core.lanes[0].group.leader().filter(|leader| *leader != core.members.id);
-        if leader == self.told && core.now_ms < self.tell_at_ms {
+        if leader == self.told && core.now_ms() < self.tell_at_ms {
             return;
         }
-        (self.told, self.tell_at_ms) = (leader, core.now_ms + TELL_MS);
+        (self.told, self.tell_at_ms) = (leader, core.now_ms() + TELL_MS);
         fx.peers.extend(leader.map(|to| (to, PeerMessage::Disk { is_full: self.is_full })));
     }
 }
@@ -107,7 +107,7 @@ impl Coordinator {
         if !core.leads() || !core.members.others().any(|other| other == member) {
             return;
         }
-        let before = self.leading.disks.told.insert(member, (is_full, core.now_ms));
+        let before = self.leading.disks.told.insert(member, (is_full, core.now_ms()));
         if before.map_or(is_full, |(before, _)| before != is_full) {
             fx.notes.push(Note::Disk { member: core.named(member), is_full });
             self.check_disks(core, fx);
@@ -122,7 +122,7 @@ impl Coordinator {
         if !core.leads() {
             return self.disk.tell(core, fx);
         }
-        let now_ms = core.now_ms;
+        let now_ms = core.now_ms();
         self.leading.disks.told.insert(core.members.id, (self.disk.is_full, now_ms));
         let voters = &core.members.voters.voters;
         let spaces = voters.iter().map(|voter| (*voter, self.leading.disks.space(*voter, now_ms)));

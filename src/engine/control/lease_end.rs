@@ -201,7 +201,7 @@ impl LeaseEnds {
         // In a damaged store, some keys of the lease could be unknown.
         if self.are_keys_known && !core.control.alarms.keep_leases() {
             let room = LEASES_MAX.saturating_sub(self.waiting.len());
-            for lease in self.clock.expired(core.now_ms, room) {
+            for lease in self.clock.expired(core.now_ms(), room) {
                 if !self.is_ending(lease) {
                     self.add(lease, None);
                     self.expired += 1;

@@ -31,7 +31,7 @@ impl Leases {
     pub fn begin(&mut self, core: &Core) {
         self.ends.clock = Clock::default();
         for (lease, Logged { ttl_s, left_s }) in core.control.leases.iter() {
-            self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms);
+            self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms());
         }
     }
 
@@ -76,7 +76,7 @@ impl Leases {
             if self.ends.is_ending(lease) {
                 return 0;
             }
-            let Some(renewed) = self.ends.clock.renew(lease, core.now_ms) else { return 0 };
+            let Some(renewed) = self.ends.clock.renew(lease, core.now_ms()) else { return 0 };
             if renewed.must_log {
                 to_log.push((lease, 0));
             }
@@ -103,7 +103,7 @@ impl Leases {
         keys: bool,
     ) -> Option<ShardsOperation> {
         let is_known = core.control.leases.contains(lease);
-        let time = self.ends.clock.time_to_live(lease, core.now_ms).filter(|_| is_known);
+        let time = self.ends.clock.time_to_live(lease, core.now_ms()).filter(|_| is_known);
         let Some((granted_s, ttl_s)) = time else {
             let gone = Reply::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() };
             core.answer_state(origin, Ok(gone));
@@ -119,7 +119,7 @@ impl Leases {
 
     /// Logs the remaining time of leases for which it is much shorter than the logged one.
     pub fn log_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
-        let remaining = self.ends.clock.take_times_to_log(core.now_ms, REMAINING_MAX);
+        let remaining = self.ends.clock.take_times_to_log(core.now_ms(), REMAINING_MAX);
         if !remaining.is_empty() {
             records.log(core, Control::Remaining(remaining), OnEffect::Nothing);
         }
@@ -127,7 +127,7 @@ impl Leases {
 
     /// Logs the remaining time of all leases, so that they continue with it after a restart.
     pub fn log_all_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
-        let remaining = self.ends.clock.all_remaining(core.now_ms);
+        let remaining = self.ends.clock.all_remaining(core.now_ms());
         if !remaining.is_empty() && !core.control.alarms.keep_leases() {
             records.log(core, Control::Remaining(remaining), OnEffect::Nothing);
         }

@@ -57,12 +57,12 @@ impl EpochStart {
             // It may have been committed while the last epoch was still ending on another core.
             let first = core.lanes[0].opened;
             opened[0] = Some(first.index).filter(|_| first.term == term);
-            *self = EpochStart { term, since_ms: core.now_ms, opened, ..EpochStart::default() };
+            *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
             core.lanes[0].election.won = term;
         }
-        if core.now_ms >= self.since_ms + SERVES_WITHIN_MS && self.record.is_none() {
+        if core.now_ms() >= self.since_ms + SERVES_WITHIN_MS && self.record.is_none() {
             // Another voter may have entries that this one cannot get.
-            self.since_ms = core.now_ms;
+            self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
             let others = group.followers().filter(|(member, _)| core.members.is_voter(*member));
             let next =

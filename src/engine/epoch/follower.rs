@@ -161,7 +161,7 @@ impl Follower {
             self.waits_since_ms = None;
         }
         if !self.frontiers.is_empty() {
-            self.waits_since_ms.get_or_insert(core.now_ms);
+            self.waits_since_ms.get_or_insert(core.now_ms());
         }
         let (before, upto) = (self.merge.at(), self.upto.max(self.merge.at()));
         let done = self.install_upto(core, upto, INSTALL_BYTES);
@@ -172,7 +172,7 @@ impl Follower {
     /// Whether this member lacks entries that the leader has committed some time ago, in any lane.
     pub fn lags(&self, core: &Core) -> bool {
         let since_ms = self.waits_since_ms.filter(|_| core.follows());
-        since_ms.is_some_and(|since_ms| core.now_ms >= since_ms + LAGS_MS)
+        since_ms.is_some_and(|since_ms| core.now_ms() >= since_ms + LAGS_MS)
     }
 
     /// Whether this core has received the entries of all lanes up to these.

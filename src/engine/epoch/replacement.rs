@@ -54,14 +54,14 @@ impl LeaderReplacement {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();
             core.note_why_lead_ends("its process has ended, or cannot be reached");
-            self.ended_leader = Some((gone, core.now_ms));
+            self.ended_leader = Some((gone, core.now_ms()));
         }
         let Some((_, since_ms)) = self.ended_leader.filter(|(member, _)| *member == gone) else {
             return;
         };
         if !can_stand(core) {
             self.ended_leader = None;
-        } else if core.now_ms >= since_ms + STAND_MS * steps_to_wait(core, Some(gone)) as u64 {
+        } else if core.now_ms() >= since_ms + STAND_MS * steps_to_wait(core, Some(gone)) as u64 {
             stand(core);
         }
     }

@@ -42,9 +42,9 @@ impl Engine {
     /// Continues with the lanes that are not won yet.
     pub(in crate::engine) fn take_lanes(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        let mut has_more = false;
+        let (mut has_more, now_ms) = (false, core.now_ms());
         for LaneState { election, group, .. } in &mut core.lanes {
-            has_more |= election.proceed(group, &core.members, core.now_ms, fx);
+            has_more |= election.proceed(group, &core.members, now_ms, fx);
         }
         core.want_turn_if(has_more);
     }

@@ -217,7 +217,7 @@ impl Forwarding {
         let id =
             RequestId { number: READ_INDEX | self.numbers, permit: core.control.auth.permit() };
         let reads = std::mem::take(&mut self.unconfirmed);
-        self.read_index = Some(ReadIndex { id, sent_ms: core.now_ms, reads });
+        self.read_index = Some(ReadIndex { id, sent_ms: core.now_ms(), reads });
         let asker = Asker { session: self.session, core: core.id, id };
         fx.peers.push((leader, PeerMessage::Forward { asker, request: Request::ReadIndex }));
     }
@@ -231,7 +231,7 @@ impl Forwarding {
         revision: i64,
         fx: &mut Effects,
     ) {
-        self.digests.expect(id, member, core.now_ms + within_ms);
+        self.digests.expect(id, member, core.now_ms() + within_ms);
         let asker = Asker { session: self.session, core: core.id, id };
         let request = Request::HashKv { revision };
         fx.peers.push((member, PeerMessage::Forward { asker, request }));
@@ -309,7 +309,7 @@ impl Forwarding {
     }
 
     fn set_leader(&mut self, core: &Core, leader: Option<(u64, u64)>) {
-        (self.leader, self.replaced_ms) = (leader, Some(core.now_ms));
+        (self.leader, self.replaced_ms) = (leader, Some(core.now_ms()));
         self.has_refused = false;
         if let Some(ReadIndex { reads, .. }) = self.read_index.take() {
             self.failed_asks += 1;
@@ -339,7 +339,7 @@ impl Forwarding {
     /// all other members have answered its stop notices, or the time for their answers has passed. A
     /// single member and a leader send no stop notices, so it is always true for them.
     pub fn may_end(&self, core: &Core) -> bool {
-        let are_answered = |notices: &StopNotices| notices.are_answered(core.now_ms);
+        let are_answered = |notices: &StopNotices| notices.are_answered(core.now_ms());
         core.members.is_alone
             || core.leads()
             || self.stop_notices.as_ref().is_some_and(are_answered)
@@ -382,8 +382,8 @@ impl Forwarding {
             (self.alone_since_ms, self.answers_alone) = (None, false);
             return false;
         }
-        let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms);
-        let has_waited = core.now_ms >= since_ms + ALONE_AFTER_MS;
+        let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms());
+        let has_waited = core.now_ms() >= since_ms + ALONE_AFTER_MS;
         let is_new = !self.answers_alone && core.is_restored() && is_all_proven && has_waited;
         self.answers_alone |= is_new;
         is_new
@@ -392,7 +392,7 @@ impl Forwarding {
     /// Ends requests that have waited for too long, and asks again for a revision if the request
     /// for it may be lost. Returns true if the leader has refused requests: they must be started again.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        let now_ms = core.now_ms;
+        let now_ms = core.now_ms();
         if core.order.hangs(now_ms) {
             let is_late = |id: &RequestId| {
                 let waiting = core.answers.as_follower.get(id);

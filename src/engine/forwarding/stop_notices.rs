@@ -44,7 +44,7 @@ impl StopNotices {
             let asker = Asker { session, core: core.id, id };
             fx.peers.push((to, PeerMessage::Forward { asker, request: Request::ReadIndex }));
         }
-        StopNotices { open, sent_ms: core.now_ms }
+        StopNotices { open, sent_ms: core.now_ms() }
     }
 
     /// The answer of a core to a stop notice. In place of a revision it has the number of cores that

@@ -75,8 +75,8 @@ impl LogWriter {
     /// The records of `turn` and of all turns before it are durable: reports their readies, and
     /// sends the messages that had to wait.
     pub fn persisted(&mut self, core: &mut Core, turn: u64, fx: &mut Effects) {
-        self.persisted_ms = core.now_ms;
-        self.comparison.persisted(turn, core.now_ms);
+        self.persisted_ms = core.now_ms();
+        self.comparison.persisted(turn, core.now_ms());
         while let Some(durable) = self.unpersisted.pop_front_if(|oldest| oldest.turn <= turn) {
             self.waiting_bytes -= durable.entry_bytes;
             for (lane_index, ready) in durable.readies {
@@ -111,11 +111,12 @@ impl LogWriter {
 
     /// Logs the commit indexes that the log does not have yet, so a start knows that these entries are committed (R12).
     fn log_commits(&mut self, core: &mut Core, fx: &mut Effects) {
+        let now_ms = core.now_ms();
         for state in &mut core.lanes {
             let lane = state.lane();
             if let Some(record) = state.group.commit_record() {
                 fx.records.push((lane, record));
-                self.number_turn(core.now_ms, fx);
+                self.number_turn(now_ms, fx);
             }
         }
     }
@@ -173,6 +174,7 @@ impl LogWriter {
         lane_index: usize,
         fx: &mut Effects,
     ) -> Option<LaneProgress> {
+        let now_ms = core.now_ms();
         let group = &mut core.lanes[lane_index].group;
         let lane = group.lane();
         let mut out = Output::default();
@@ -193,9 +195,9 @@ impl LogWriter {
             fx.peers.extend(messages);
         } else {
             if let Some(last) = out.stored.last() {
-                self.number_turn(core.now_ms, fx);
+                self.number_turn(now_ms, fx);
                 if let Some(index) = last.entry_index().filter(|_| group.is_leader()) {
-                    self.comparison.logged(lane_index, index, self.turn, core.now_ms);
+                    self.comparison.logged(lane_index, index, self.turn, now_ms);
                 }
             }
             let newest = self.unpersisted.back_mut().expect("not empty, or just added to");
@@ -217,7 +219,7 @@ impl LogWriter {
 
     /// Called at each tick of the Raft clock.
     pub fn raft_tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) {
-        let hangs = self.hangs(core.now_ms, raft_tick_ms);
+        let hangs = self.hangs(core.now_ms(), raft_tick_ms);
         self.comparison.tick(core, hangs, fx);
     }
 

@@ -86,10 +86,10 @@ impl RangeMoves {
     /// lacks much: a move sends that part of its range, and all requests for the range wait. So it waits for a
     /// checkpoint first, but not for a second one, because clients may write as fast as checkpoints are made.
     pub fn balance(&mut self, core: &mut Core, sends_much: bool) -> Balance {
-        if core.now_ms < self.due_ms || core.lane_count == 1 || self.has_move() {
+        if core.now_ms() < self.due_ms || core.lane_count == 1 || self.has_move() {
             return Balance::Nothing;
         }
-        self.due_ms = core.now_ms + REPORT_MS;
+        self.due_ms = core.now_ms() + REPORT_MS;
         let Some(Move { range, to }) = self.balancer.decide(&core.control.map) else {
             self.has_waited = false;
             return Balance::Nothing;
@@ -120,7 +120,7 @@ impl RangeMoves {
         else {
             return;
         };
-        planned.began_ms = Some(core.now_ms);
+        planned.began_ms = Some(core.now_ms());
         let RangeMove { op, range, from, to } = planned.range_move.clone();
         fx.notes.push(Note::Decision(Decision::Move { range: range.clone(), from, to }));
         let claim = Claim { ranges: vec![range], ..Claim::default() };
@@ -164,7 +164,7 @@ impl RangeMoves {
     /// The new owner has all keys: the move has ended. Releases its latch.
     pub fn arrived(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let done = self.current.take().expect("a move in progress");
-        self.due_ms = core.now_ms;
+        self.due_ms = core.now_ms();
         let lane = done.range_move.from;
         core.send(core.core_of(lane), operations::Message::Release { op, lane }, fx);
     }

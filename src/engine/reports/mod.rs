@@ -29,10 +29,10 @@ impl Reports {
     /// Reports the load of this core's lanes to the coordinator, once a second. Returns whether it
     /// did.
     pub fn load(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        if core.now_ms < self.load_due_ms {
+        if core.now_ms() < self.load_due_ms {
             return false;
         }
-        self.load_due_ms = core.now_ms + REPORT_MS;
+        self.load_due_ms = core.now_ms() + REPORT_MS;
         let lanes = core.lanes.iter_mut();
         let loads: Vec<LaneLoad> = lanes
             .map(|state| {

@@ -54,7 +54,7 @@ impl Backpressure {
     pub fn limit(&mut self, core: &mut Core, bytes_per_s: Option<u64>) {
         if self.bytes_per_s.is_none() {
             for share in &mut self.shares {
-                (share.credit, share.credited_ms) = (0, core.now_ms);
+                (share.credit, share.credited_ms) = (0, core.now_ms());
             }
         }
         self.bytes_per_s = bytes_per_s.filter(|_| !core.is_stopping());
@@ -72,7 +72,7 @@ impl Backpressure {
         if !is_used_up || core.leads() || message.entry_bytes() <= TAKEN_BYTES {
             return false;
         }
-        !self.take(message.version_bytes(), core.now_ms)
+        !self.take(message.version_bytes(), core.now_ms())
     }
 
     /// Whether a request must wait. If not, it counts as written.

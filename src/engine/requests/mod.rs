@@ -107,7 +107,7 @@ impl Engine {
             if changes || matches!(request, Request::Import(_)) {
                 return core.answers.deliver(id, Err(Error::NoLeader), fx);
             }
-            let (since_ms, stage) = (core.now_ms, RequestStage::Waits);
+            let (since_ms, stage) = (core.now_ms(), RequestStage::Waits);
             core.answers.as_follower.insert(id, FollowerRequest { request, since_ms, stage });
             return self.start_if_possible(id, fx);
         }
@@ -116,7 +116,7 @@ impl Engine {
             core.answers.confirming.add(id, &request);
         }
         if core.control.alarms.refuse(&request).is_none()
-            && self.backpressure.holds_back(&request, core.now_ms)
+            && self.backpressure.holds_back(&request, core.now_ms())
         {
             return self.backpressure.wait(id, request);
         }
@@ -261,7 +261,7 @@ impl Engine {
     /// Starts some of the requests that back-pressure has held back, as far as its limit allows.
     pub(in crate::engine) fn start_held_back(&mut self, fx: &mut Effects) {
         for _ in 0..STARTED_MAX {
-            let Some((id, request)) = self.backpressure.next(self.core.now_ms) else { return };
+            let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };
             if self.core.is_stopping() {
                 self.core.answers.deliver(id, Err(Error::Stopped), fx);
             } else {

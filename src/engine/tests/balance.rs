@@ -16,7 +16,7 @@ fn a_move_with_much_to_send_waits_for_one_checkpoint() {
         let idle = LaneLoad { lane: LaneId(1), operations: 0, keys: Vec::new() };
         moves.load(CoreId(0), 25_000, vec![busy]);
         moves.load(CoreId(1), 25_000, vec![idle]);
-        core.now_ms += 1000;
+        core.advance(core.now_ms() + 1000);
         moves.balance(core, sends_much)
     };
     let mut outcomes = Vec::new();

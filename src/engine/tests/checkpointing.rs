@@ -174,7 +174,7 @@ fn short_writes_do_not_wait_for_long_ones() {
     };
     let (long, short) = (put(1 << 20), put(8));
     backpressure.limit(core, Some(256 << 10));
-    let mut now_ms = core.now_ms + 10;
+    let mut now_ms = core.now_ms() + 10;
     for number in 1000..1500 {
         if backpressure.holds_back(&long, now_ms) {
             backpressure.wait(RequestId::of_member(number), long.clone());

@@ -32,7 +32,7 @@ struct TransferProgress {
 impl LeaderTransfer {
     /// This member begins to serve as the leader.
     pub fn begin(&mut self, core: &Core) {
-        self.leads_since_ms = core.now_ms;
+        self.leads_since_ms = core.now_ms();
     }
 
     pub fn is_idle(&self) -> bool {
@@ -58,7 +58,8 @@ impl LeaderTransfer {
         if hangs {
             core.give_up_lead(Some(to), "a write to its disk hangs", fx);
             self.progress = None;
-        } else if self.is_idle() && core.leads() && core.now_ms >= self.leads_since_ms + LEADS_MS {
+        } else if self.is_idle() && core.leads() && core.now_ms() >= self.leads_since_ms + LEADS_MS
+        {
             core.order.leader().hand_to(Some(to));
         } else {
             return;
@@ -82,13 +83,13 @@ impl LeaderTransfer {
             && self.is_idle()
             && successor(core, disks, to).is_some()
         {
-            let by_ms = core.now_ms + WITHIN_MS;
+            let by_ms = core.now_ms() + WITHIN_MS;
             self.progress = Some(TransferProgress { to, by_ms, drained: 0 });
             core.send_to_all(|| Message::HoldRequests, fx);
             return true;
         }
         let Some(TransferProgress { to, by_ms, drained }) = &self.progress else { return false };
-        let is_late = core.now_ms >= *by_ms;
+        let is_late = core.now_ms() >= *by_ms;
         if *drained < core.core_count && !is_late {
             return false;
         }

@@ -66,7 +66,7 @@ impl DiskComparison {
             && let Some(others) =
                 quorum_with(core, &core.lanes[entry.lane_index].group, entry.index)
         {
-            entry.others_ms = Some(core.now_ms - entry.logged_ms);
+            entry.others_ms = Some(core.now_ms() - entry.logged_ms);
             self.faster = others;
         }
     }
