@@ -334,7 +334,7 @@ impl Recovered {
     }
 
     /// All entries after the cut: index, term and data, oldest first.
-    pub fn entries(&self) -> impl Iterator<Item = (u64, u64, &Bytes)> {
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = (u64, u64, &Bytes)> {
         self.entries.iter().map(|entry| (entry.index, entry.term, &entry.data))
     }
 

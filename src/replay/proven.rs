@@ -1,6 +1,9 @@
 //! What the logs of a member prove to be committed. A member of a cluster may not show less than before its last end,
 //! also while it has no leader (R12).
 
+use bytes::Bytes;
+
+use crate::keys::Revision;
 use crate::lane::Recovered;
 use crate::order::Epochs;
 use crate::redo::{Control, Reader, Record, Seen};
@@ -16,6 +19,10 @@ pub struct Proven {
     /// The newest recorded epoch, committed or not. This member may have followed its leader, so it must not follow an
     /// earlier one.
     pub epoch: u64,
+    /// The highest revision of this epoch in the logs, committed or not. Clients may have seen it.
+    pub revision: Revision,
+    /// The last entry of this epoch in lane 0, committed or not. Its control records may have been in effect.
+    pub control_index: u64,
 }
 
 impl Proven {
@@ -32,12 +39,41 @@ impl Proven {
                 lane.entries().filter(|(index, term, _)| *index > committed || *term > newest);
             !rest.any(|(_, _, data)| has_visible(data))
         };
+        let epoch = epochs.last().map_or(0, |last| last.epoch);
+        let revisions = lanes.iter().filter_map(|lane| {
+            newest_first(lane, epoch).find_map(|(_, data)| last_revision_in(data))
+        });
         Proven {
             commits: lanes.iter().map(Recovered::committed).collect(),
             is_all: lanes.iter().all(is_all_proven),
-            epoch: epochs.last().map_or(0, |last| last.epoch),
+            epoch,
+            revision: revisions.max().unwrap_or_default(),
+            control_index: newest_first(first, epoch).next().map_or(0, |(index, _)| index),
         }
     }
+}
+
+/// Index and data of the entries of one term.
+fn newest_first(lane: &Recovered, term: u64) -> impl Iterator<Item = (u64, &Bytes)> {
+    let entries = lane.entries().rev().skip_while(move |(_, it, _)| *it > term);
+    entries.take_while(move |(_, it, _)| *it == term).map(|(index, _, data)| (index, data))
+}
+
+/// The records of an entry.
+fn records_in(data: &[u8]) -> impl Iterator<Item = Seen<'_>> {
+    let mut reader = Reader::new(data);
+    // All entries were checked when they were read.
+    std::iter::from_fn(move || reader.record().expect("a batch of redo records"))
+}
+
+/// The revision of the last writes in an entry.
+fn last_revision_in(data: &[u8]) -> Option<Revision> {
+    let revisions = records_in(data).filter_map(|seen| match seen {
+        Seen::Write { revision, .. } => Some(revision),
+        Seen::Revoke { at, writes, .. } if !writes.is_empty() => Some(at),
+        _ => None,
+    });
+    revisions.last()
 }
 
 /// The epoch that an entry records, if it does.
@@ -50,20 +86,12 @@ fn epoch_in(data: &[u8]) -> Option<u64> {
 
 /// Whether an entry has a record whose effect clients can see without a leader.
 fn has_visible(data: &[u8]) -> bool {
-    let mut reader = Reader::new(data);
-    // All entries were checked when they were read.
-    while let Some(seen) = reader.record().expect("a batch of redo records") {
-        let is_visible = match seen {
-            Seen::Write { .. } => true,
-            Seen::Revoke { writes, .. } => !writes.is_empty(),
-            Seen::Other(Record::Control { control, .. }) => {
-                matches!(control, Control::Auth(_) | Control::Compact(_) | Control::Alarm { .. })
-            }
-            Seen::Other(_) => false,
-        };
-        if is_visible {
-            return true;
+    records_in(data).any(|seen| match seen {
+        Seen::Write { .. } => true,
+        Seen::Revoke { writes, .. } => !writes.is_empty(),
+        Seen::Other(Record::Control { control, .. }) => {
+            matches!(control, Control::Auth(_) | Control::Compact(_) | Control::Alarm { .. })
         }
-    }
-    false
+        Seen::Other(_) => false,
+    })
 }

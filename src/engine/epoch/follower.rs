@@ -33,8 +33,8 @@ pub struct Follower {
     upto: Revision,
     /// Records up to this revision were installed when this turn began.
     installed: Revision,
-    /// This member serves clients when its W has reached this revision. It is that of the first frontier that is
-    /// not below what the logs prove, so no client sees more here than at the leader.
+    /// This member serves clients when its W has reached this revision. It is that of the first frontier that has
+    /// everything that this member may have shown before its start.
     opens_at: Option<Revision>,
     /// What the logs prove to be committed.
     proven: Proven,
@@ -147,14 +147,14 @@ impl Follower {
             self.upto = self.upto.max(self.merge.proven());
             self.proven_at = Some(self.upto);
         }
-        while let Some(Frontier { at, commits, .. }) = self.frontiers.front() {
+        while let Some(frontier @ Frontier { at, commits, .. }) = self.frontiers.front() {
             // Before this member serves clients, it also needs the control records at its own revision.
             let needs_entries = *at > self.merge.at() || self.opens_at.is_none();
             if needs_entries && !self.has_received(commits) {
                 break;
             }
             self.upto = self.upto.max(*at);
-            if self.proven_at.is_some_and(|proven| proven <= *at) {
+            if self.has_all_shown(frontier) {
                 self.opens_at.get_or_insert(*at);
             }
             self.frontiers.pop_front();
@@ -167,6 +167,15 @@ impl Follower {
         let done = self.install_upto(core, upto, INSTALL_BYTES);
         core.want_turn_if(!done || upto > before);
         true
+    }
+
+    /// Whether a frontier has everything that clients may have seen here before the last start. Even a new one can
+    /// have less: it names only entries that are on the leader's own disk, and this member applies control records as soon as
+    /// they are committed. A later epoch has all that was committed in earlier ones.
+    fn has_all_shown(&self, Frontier { epoch, at, commits, .. }: &Frontier) -> bool {
+        let logged = &self.proven;
+        let has_logged = *at >= logged.revision && commits[0] >= logged.control_index;
+        self.proven_at.is_some_and(|proven| proven <= *at) && (*epoch > logged.epoch || has_logged)
     }
 
     /// Whether this member lacks entries that the leader has committed some time ago, in any lane.

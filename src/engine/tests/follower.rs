@@ -109,6 +109,32 @@ fn a_member_alone_shows_everything_or_nothing() {
     assert_eq!(alone(&before.log), (Revision(1), None));
 }
 
+/// The frontier is late, or the disk of the leader is.
+#[test]
+fn an_older_frontier_does_not_show_the_past_after_a_start() {
+    let serves_at = |log: &[Vec<(u8, Bytes)>], at, commits: [u64; 2]| {
+        let mut node = Node::start_among(three(), 2, 2, log.to_vec(), None);
+        let epoch = node.engines[0].term();
+        let (commits, replicated) = (commits.into(), [0; 2].into());
+        let frontier = Frontier { epoch, at: Revision(at), commits, replicated };
+        node.hear(LEADER, PeerMessage::Frontier(frontier));
+        node.engines.iter().all(|engine| engine.core.is_open())
+    };
+    let commits =
+        |node: &Node| [0, 1].map(|at| node.engines[at].core.lanes[0].group.commit_index());
+    let mut before = two();
+    before.put(0, "a", "1");
+    let first = commits(&before);
+    before.put(1, "x", "2");
+    let second = commits(&before);
+    assert!(!serves_at(&before.log, 2, first), "revision 3 was shown");
+    assert!(serves_at(&before.log, 3, second));
+
+    before.ask(0, Request::Compact { revision: 3, physical: false }).expect("compacted");
+    assert!(!serves_at(&before.log, 3, second), "the compaction was in effect");
+    assert!(serves_at(&before.log, 3, commits(&before)));
+}
+
 /// Logs the newest commit indexes, as a member does when it ends.
 fn log_commits(node: &mut Node) {
     let mut fx = Effects::default();
@@ -291,7 +317,8 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
     assert_eq!(node.order.watermark(), second);
 
     // Core 0 begins a checkpoint at the second revision, but its message has not reached core 1 yet.
-    node.send(0, Request::Checkpoint);
+    node.order.ask_checkpoint();
+    node.turn(0, Vec::new());
     node.turn(1, Vec::new());
     node.turn(0, vec![Input::Peer(LEADER, frontier(third))]);
     let freeze = node.mesh[1].pop_back().expect("a message");
