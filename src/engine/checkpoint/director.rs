@@ -198,6 +198,12 @@ impl Checkpointing {
             && !is_older
     }
 
+    /// Forgets that the older release can read the newest checkpoint: after a change of the version, for example a downgrade
+    /// that begins again, records and checkpoints can have newer formats.
+    pub fn version_changed(&mut self) {
+        self.is_older = false;
+    }
+
     /// Answers a client when a checkpoint contains everything written so far.
     pub fn ask(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
         match self.stage {
@@ -227,7 +233,6 @@ impl Checkpointing {
         let many = self.grown.memory_bytes >= self.due.memory_bytes;
         let due = many || self.grown.log_bytes >= self.due().log_bytes;
         let build_percent = self.build_percent();
-        self.is_older &= core.control.version.downgrade == Downgrade::Written;
         let has_newer_formats = self.has_newer_formats(core);
         match &mut self.stage {
             Stage::Idle => {

@@ -90,7 +90,8 @@ impl Engine {
             }
             Control::Alarm { .. } | Control::Auth(_) => {}
             Control::Version(version) => {
-                if core.is_coordinator() {
+                if let Some(coordinator) = &mut self.coordinator {
+                    coordinator.checkpoint.version_changed();
                     fx.notes.push(Note::Version(version));
                 }
             }

@@ -7,7 +7,7 @@ use super::*;
 use crate::engine::message::Message;
 use crate::lane::{Cut, ELECTION_TICKS, RaftMessage, StoredKind};
 use crate::order::{EpochRecord, Epochs};
-use crate::release::{Downgrade, Release};
+use crate::release::{ClusterVersion, Downgrade, Release};
 use crate::request::{MemberChange, MemberError};
 
 const LEADER: u64 = 2;
@@ -217,6 +217,13 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     assert!(has_newer_formats_after_checkpoint(&mut node));
     node.hear_of_leader();
     assert!(!has_newer_formats_after_checkpoint(&mut node));
+    // The operator has asked again. Both records take effect between two ticks.
+    for downgrade in [Downgrade::Begun, Downgrade::Written] {
+        let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
+        let version = crate::redo::Control::Version(version);
+        node.engines[0].change_control(version, None, &mut Effects::default());
+    }
+    assert!(node.engines[0].stats().has_newer_formats);
 }
 
 #[test]
