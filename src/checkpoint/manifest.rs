@@ -24,7 +24,7 @@
 use bytes::BufMut;
 
 use super::coding::{self, Malformed, put_string};
-use crate::keys::{LaneId, Revision};
+use crate::keys::Revision;
 use crate::lane::Cut;
 use crate::mvcc::base::BlockRef;
 use crate::redo::{Control, Reader, Record, Seen};
@@ -53,33 +53,11 @@ pub struct Manifest {
     pub compacted: Revision,
     /// Per lane the last entry such that the checkpoint contains all records up to it.
     pub cuts: Vec<Cut>,
-    /// Redo records that turn an empty control state into that of R.
+    /// Redo records that turn an empty control state into one that has all records up to the cut of lane 0, and perhaps
+    /// later ones.
     pub control: Vec<u8>,
     /// The blocks, in key order.
     pub blocks: Vec<BlockRef>,
-}
-
-/// What a member needs of the checkpoint of another one (R14). The default is for a member without a checkpoint.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Needs {
-    /// The revision of its own checkpoint.
-    pub at: Revision,
-    /// Per lane an entry up to which the checkpoint must contain everything. For lane 0 it is at least the last one in its
-    /// own checkpoint. For the other lanes it is 0, except for one whose entries the member lacks.
-    pub cuts: Vec<u64>,
-}
-
-impl Needs {
-    /// Adds that the member lacks entries of `lane` up to `index`.
-    #[must_use]
-    pub fn with(mut self, lane: LaneId, index: u64) -> Needs {
-        let lane = usize::from(lane.0);
-        if self.cuts.len() <= lane {
-            self.cuts.resize(lane + 1, 0);
-        }
-        self.cuts[lane] = self.cuts[lane].max(index);
-        self
-    }
 }
 
 /// Why a manifest cannot be read.
@@ -106,51 +84,20 @@ impl Manifest {
     /// The newest format that this release knows.
     pub const VERSION: u32 = Release::OWN.newest(MANIFESTS) as u32;
 
-    /// What a member with this checkpoint needs of that of another one.
-    #[must_use]
-    pub fn needs(&self) -> Needs {
-        Needs { at: self.at, cuts: self.cuts.iter().take(1).map(|cut| cut.index).collect() }
-    }
-
-    /// Whether another member can continue with this checkpoint, or with its own one and the cuts of this:
-    /// see [`Manifest::join`].
-    #[must_use]
-    pub fn has(&self, needs: &Needs) -> bool {
-        let mut cuts = self.cuts.iter().map(|cut| cut.index).zip(needs.cuts.iter().copied());
-        let has_control = cuts.next().is_none_or(|(has, needed)| has >= needed);
-        let has_entries = cuts.all(|(has, needed)| has >= needed);
-        let needs_only_cuts =
-            self.at <= needs.at && needs.cuts.iter().skip(1).any(|&index| index > 0);
-        has_entries && (self.at >= needs.at && has_control || needs_only_cuts)
-    }
-
-    /// Returns the checkpoint with which a member continues that has `own` and has received `theirs`, and whether its keys
-    /// are those of `theirs`. `None` if the two do not fit together.
-    ///
-    /// The one with the higher revision has all writes of the other one. So it also contains all entries up to the cuts of
-    /// the other one, except in lane 0, which has records without a revision.
-    #[must_use]
-    pub fn join(own: Option<&Manifest>, theirs: Manifest) -> Option<(Manifest, bool)> {
-        let Some(own) = own else { return Some((theirs, true)) };
-        let is_newer = theirs.at >= own.at && theirs.cuts[0].index >= own.cuts[0].index;
-        if !is_newer && theirs.at > own.at {
-            return None;
-        }
-        let (mut joined, other) = if is_newer { (theirs, own) } else { (own.clone(), &theirs) };
-        for (cut, other) in joined.cuts.iter_mut().zip(&other.cuts).skip(1) {
-            if other.index > cut.index {
-                *cut = *other;
-            }
-        }
-        Some((joined, is_newer))
+    /// The records of the control state, each with its bytes.
+    pub(super) fn records(&self) -> impl Iterator<Item = (Seen<'_>, &[u8])> {
+        let mut records = Reader::new(&self.control);
+        std::iter::from_fn(move || {
+            let begin = records.at();
+            let record = records.record().ok()??;
+            Some((record, &self.control[begin..records.at()]))
+        })
     }
 
     /// Members of this release can read the checkpoint: the version that the cluster had when it was made.
     #[must_use]
     pub fn release(&self) -> Release {
-        let mut records = Reader::new(&self.control);
-        let versions = std::iter::from_fn(|| records.record().ok().flatten());
-        let versions = versions.filter_map(|record| match record {
+        let versions = self.records().filter_map(|(record, _)| match record {
             Seen::Other(Record::Control { control: Control::Version(version), .. }) => {
                 Some(version)
             }

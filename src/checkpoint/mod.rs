@@ -3,11 +3,13 @@
 //! `storage` writes the files.
 
 mod coding;
+mod join;
 mod manifest;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 
 pub use coding::Malformed;
-pub use manifest::{Manifest, ManifestError, Needs};
+pub use join::Needs;
+pub use manifest::{Manifest, ManifestError};
 pub use snapshot::{ALIGN_BYTES, HEAD, Snapshot};

@@ -1,7 +1,10 @@
-use super::{Manifest, ManifestError, Snapshot};
-use crate::keys::{LaneId, Revision};
+use super::{Manifest, ManifestError, Needs, Snapshot};
+use crate::keys::{LaneId, LeaseId, Revision};
 use crate::lane::Cut;
 use crate::mvcc::base::BlockRef;
+use crate::redo::{self, Auth, Configuration, Control, Record};
+use crate::release::Release;
+use crate::replay::CheckpointState;
 
 fn manifest() -> Manifest {
     let block = |first_key: &[u8]| BlockRef {
@@ -85,27 +88,61 @@ fn a_stream_says_where_its_blocks_are() {
     }
 }
 
+fn with(at: i64, cuts: [u64; 3]) -> Manifest {
+    let cuts = cuts.map(|index| Cut { index, term: 2 }).to_vec();
+    Manifest { at: Revision(at), cuts, ..Manifest::default() }
+}
+
 #[test]
 fn two_members_that_are_each_ahead_of_the_other_can_continue() {
-    let cut = |index| Cut { index, term: 2 };
-    let with = |at, cuts: [u64; 3]| Manifest {
-        at: Revision(at),
-        cuts: cuts.map(cut).to_vec(),
-        ..Manifest::default()
-    };
+    let sends = |manifest: &Manifest, needs| manifest.has(&needs, Revision::MAX);
     // Each has forgotten entries that the other one lacks, in another lane.
     let (older, newer) = (with(7, [4, 9, 2]), with(8, [4, 5, 6]));
-    assert!(older.has(&newer.needs().with(LaneId(1), 8)), "its cuts are enough");
-    assert_eq!(Manifest::join(Some(&newer), older.clone()), Some((with(8, [4, 9, 6]), false)));
-    assert!(newer.has(&older.needs().with(LaneId(2), 5)));
-    assert_eq!(Manifest::join(Some(&older), newer.clone()), Some((with(8, [4, 9, 6]), true)));
+    assert!(sends(&older, newer.needs().with(LaneId(1), 8)), "its cuts are enough");
+    assert_eq!(Manifest::join(Some(&newer), older.clone()), (with(8, [4, 9, 6]), false));
+    assert!(sends(&newer, older.needs().with(LaneId(2), 5)));
+    assert_eq!(Manifest::join(Some(&older), newer.clone()), (with(8, [4, 9, 6]), true));
 
-    assert!(!older.has(&newer.needs().with(LaneId(1), 10)), "it does not have that entry");
-    assert!(!older.has(&newer.needs()), "keys are needed, not only cuts");
+    assert!(!sends(&older, newer.needs().with(LaneId(1), 10)), "it does not have that entry");
+    assert!(!sends(&older, newer.needs()), "keys are needed, not only cuts");
     // Control records have no revision, so the newer one may lack some of them.
     let ahead = with(7, [5, 0, 0]);
-    assert!(!newer.has(&ahead.needs().with(LaneId(2), 5)));
-    assert_eq!(Manifest::join(Some(&ahead), newer.clone()), None);
-    assert!(!ahead.has(&newer.needs().with(LaneId(0), 5)));
-    assert_eq!(Manifest::join(None, newer.clone()), Some((newer, true)));
+    assert!(!sends(&newer, ahead.needs().with(LaneId(2), 5)), "a new one has them");
+    assert!(!sends(&ahead, newer.needs().with(LaneId(0), 5)), "a new one has the keys");
+    // The member that is ahead in lane 0 was elected, and cannot commit without the other one.
+    assert!(ahead.has(&newer.needs().with(LaneId(0), 5), Revision(7)));
+    let repair = Needs { cuts: vec![4, 0, 0], ..newer.needs() };
+    assert!(!ahead.has(&repair, Revision(7)), "damaged keys need keys");
+    assert_eq!(Manifest::join(Some(&newer), ahead), (with(8, [5, 5, 6]), false));
+    assert_eq!(Manifest::join(None, newer.clone()), (newer, true));
+}
+
+#[test]
+fn a_member_that_takes_a_checkpoint_never_gets_older_users_members_epochs_or_compactions() {
+    // Epoch, version of the list, auth revision and compaction; and the only lease.
+    let state = |manifest: Manifest, [epoch, version, revision, compacted]: [u64; 4], lease| {
+        let control = |control| Record::Control { stamp: manifest.at, control };
+        let records = [
+            Record::Epoch { epoch, cut: Revision(1), barriers: vec![(1, 1); 3] },
+            Record::Members(Configuration { version, ..Configuration::single(1) }),
+            control(Control::Compact(Revision(compacted as i64))),
+            control(Control::Grant { lease: LeaseId(lease), ttl_s: 60 }),
+            control(Control::Auth(Auth { revision, ..Auth::default() })),
+        ];
+        let mut control = Vec::new();
+        records.iter().for_each(|record| redo::encode(&mut control, record, Release::OLDEST));
+        Manifest { control, ..manifest }
+    };
+    let joined = |own, theirs| CheckpointState::of(&Manifest::join(Some(&own), theirs).0);
+    for part in 0..4 {
+        let (mut one, mut other) = ([3; 4], [4; 4]);
+        (one[part], other[part]) = (4, 3);
+        for (own_at, their_at) in [(8, 5), (8, 8), (5, 8)] {
+            let own = state(with(own_at, [7, 0, 0]), one, 1);
+            let theirs = state(with(their_at, [9, 0, 0]), other, 2);
+            let newest = CheckpointState::of(&state(with(8, [9, 0, 0]), [4; 4], 2));
+            assert_eq!(joined(own.clone(), theirs.clone()), newest);
+            assert_eq!(joined(theirs, own), newest);
+        }
+    }
 }

@@ -6,7 +6,7 @@
 //! offset  size  field, little-endian
 //!      0     8  at       the revision of the own checkpoint
 //!      8     2  lanes    n, the number of lanes
-//!     10     1  leads    1 if only the leader of the cluster may send its checkpoint
+//!     10     1  why      1: a new member, to which only the leader may send; 2: it lacks entries; otherwise 0
 //!     11   8×n  cuts     per lane, the index of an entry that the checkpoint must contain
 //!      .     4  crc32c   over all bytes before
 //! ```
@@ -125,7 +125,7 @@ pub(super) fn answer(
 fn encode(needs: &Needs, must_lead: bool) -> Vec<u8> {
     let mut out = needs.at.0.to_le_bytes().to_vec();
     out.extend_from_slice(&(needs.cuts.len() as u16).to_le_bytes());
-    out.push(must_lead.into());
+    out.push(if needs.lacks_entries { 2 } else { must_lead.into() });
     needs.cuts.iter().for_each(|index| out.extend_from_slice(&index.to_le_bytes()));
     let crc = crc32c::crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
@@ -136,14 +136,14 @@ fn decode(bytes: &[u8]) -> Option<(Needs, bool)> {
     let (said, crc) = bytes.split_last_chunk::<4>()?;
     let (at, said_lanes) = said.split_first_chunk::<8>()?;
     let (lanes, flag_and_cuts) = said_lanes.split_first_chunk::<2>()?;
-    let (must_lead, cuts) = flag_and_cuts.split_first()?;
+    let (why, cuts) = flag_and_cuts.split_first()?;
     let (cuts, rest) = cuts.as_chunks::<8>();
     let is_sound = crc32c::crc32c(said) == u32::from_le_bytes(*crc)
         && rest.is_empty()
         && cuts.len() == usize::from(u16::from_le_bytes(*lanes));
     is_sound.then(|| {
         let cuts = cuts.iter().map(|index| u64::from_le_bytes(*index)).collect();
-        (Needs { at: Revision(i64::from_le_bytes(*at)), cuts }, *must_lead == 1)
+        (Needs { at: Revision(i64::from_le_bytes(*at)), cuts, lacks_entries: *why == 2 }, *why == 1)
     })
 }
 
@@ -153,7 +153,11 @@ mod tests {
 
     #[test]
     fn what_a_member_has_arrives_as_it_was_said_or_not_at_all() {
-        let needs = Needs { at: Revision(7), cuts: vec![3, u64::MAX, 0] };
+        let needs = Needs { at: Revision(7), cuts: vec![3, u64::MAX, 0], lacks_entries: false };
+        let lacking = needs.clone().with(crate::keys::LaneId(0), 4);
+        for needs in [needs.clone(), lacking] {
+            assert_eq!(decode(&encode(&needs, false)), Some((needs, false)));
+        }
         let bytes = encode(&needs, true);
         assert_eq!(decode(&bytes), Some((needs, true)));
         for at in 0..bytes.len() {

@@ -200,6 +200,15 @@ pub struct Auth {
     pub roles: Changes<Role>,
 }
 
+impl Auth {
+    /// A number that is higher after each change. The revision alone is not: as in etcd, to enable authentication does not
+    /// raise it.
+    #[must_use]
+    pub fn version(&self) -> i128 {
+        2 * i128::from(self.revision.max(1)) + i128::from(self.enabled)
+    }
+}
+
 fields::fields! { Auth { enabled, revision, users, roles } }
 
 // The tags are those of the records. The stamp comes after the tag.

@@ -103,16 +103,17 @@ impl Checkpoints {
     }
 
     /// Continues from the newest checkpoint of another member. Returns whether the keys are now those of the other one, or
-    /// `None` if that checkpoint does not have what this member needs.
+    /// `None` if that checkpoint does not have what this member needs. `watermark` is that of the other member.
     pub(super) fn take(
         &mut self,
         theirs: &Checkpoints,
         NeedsCheckpoint { lane, kept, .. }: NeedsCheckpoint,
+        watermark: Revision,
     ) -> Option<bool> {
         let own = self.manifest();
         let needs = own.as_ref().map_or_else(Needs::default, Manifest::needs).with(lane, kept);
-        let manifest = theirs.manifest().filter(|manifest| manifest.has(&needs))?;
-        let (joined, is_theirs) = Manifest::join(own.as_ref(), manifest)?;
+        let manifest = theirs.manifest().filter(|manifest| manifest.has(&needs, watermark))?;
+        let (joined, is_theirs) = Manifest::join(own.as_ref(), manifest);
         if is_theirs {
             *self = theirs.clone();
         }

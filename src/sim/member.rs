@@ -349,8 +349,9 @@ impl Member {
         &mut self,
         (checkpoints, remembered): &(Checkpoints, Vec<HistoryEntry>),
         behind: NeedsCheckpoint,
+        watermark: Revision,
     ) -> bool {
-        let taken = self.release.run(|| self.checkpoints.take(checkpoints, behind));
+        let taken = self.release.run(|| self.checkpoints.take(checkpoints, behind, watermark));
         if taken == Some(true) {
             self.remembered.clone_from(remembered);
         }

@@ -533,7 +533,9 @@ impl World {
         let has_rest = theirs.0.cuts().is_some_and(|cuts| from.order.has_all_after(cuts));
         let order = Arc::clone(&from.order);
         let is_known = theirs.0.is_for(self.members[member].release);
-        let works = has_rest && is_known && self.members[member].take_checkpoint(&theirs, behind);
+        let works = has_rest
+            && is_known
+            && self.members[member].take_checkpoint(&theirs, behind, order.watermark());
         let what = if works { "copies the checkpoint" } else { "asks for a newer checkpoint" };
         let who = Who::Member(self.members[member].id);
         self.say(who, format_args!("{what} of member {}", behind.member));

@@ -253,7 +253,7 @@ impl Checkpoints {
     fn note(&mut self) -> Result<(), BuildError> {
         if !self.identity.checkpoint {
             let noted = Identity { checkpoint: true, ..self.identity.clone() };
-            data_dir::write(&self.data_dir, &noted).map_err(at(&self.data_dir))?;
+            data_dir::write(&self.data_dir, &noted).map_err(failed_in(&self.data_dir))?;
             self.identity = noted;
         }
         Ok(())
@@ -265,8 +265,8 @@ impl Checkpoints {
         let Identity { cluster, member, .. } = self.identity;
         let manifest = build.manifest(number, cluster, member, written);
         // Everything that can fail comes before the manifest is published.
-        files::step().map_err(at(&self.path))?;
-        let files = self.map(&manifest.blocks).map_err(at(&self.path))?;
+        files::step().map_err(failed_in(&self.path))?;
+        let files = self.map(&manifest.blocks).map_err(failed_in(&self.path))?;
         let mut base = Base::open(manifest.at, manifest.blocks.clone(), files.clone())?;
         if let Some(before) = &build.base {
             base.keep_checks(before);
@@ -315,9 +315,9 @@ impl Checkpoints {
             self.gather(&mut rows, base, &mut file)?;
         }
         let any = file.finish()?;
-        files::step().map_err(at(path))?;
+        files::step().map_err(failed_in(path))?;
         if !any {
-            fs::remove_file(path).map_err(at(path))?;
+            fs::remove_file(path).map_err(failed_in(path))?;
         }
         Ok(rows)
     }
@@ -333,7 +333,7 @@ impl Checkpoints {
             return Ok(());
         }
         let path = self.name(number, BLOCKS);
-        let file = File::open(&path).map_err(at(&path))?;
+        let file = File::open(&path).map_err(failed_in(&path))?;
         // In case the file system has ignored `O_DIRECT`.
         files::forget_cached(&file);
         files::without_readahead(&file);
@@ -363,7 +363,7 @@ impl Checkpoints {
         let Some(Found { manifest, base }) = &self.newest else { return Ok(false) };
         let Some(row) = manifest.blocks.get(number) else { return Ok(false) };
         let path = self.name(row.file, BLOCKS);
-        let file = File::open(&path).inspect(files::make_direct).map_err(at(&path));
+        let file = File::open(&path).inspect(files::make_direct).map_err(failed_in(&path));
         file.and_then(|file| compare(&file, &path, row)).inspect_err(|error| {
             let is_damage = match error {
                 BuildError::Io { source, .. } => is_damage(source),
@@ -413,7 +413,7 @@ impl Checkpoints {
     /// Writes the manifest and renames it into place. All its blocks must be durable.
     fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
         let (new, path) = (self.name(manifest.number, NEW), self.name(manifest.number, MANIFEST));
-        files::replace(&path, &new, &manifest.encode()).map_err(at(&path))
+        files::replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
     }
 
     /// Maps the files of these blocks. Files that are mapped already are shared.
@@ -540,7 +540,7 @@ fn list(path: &Path) -> io::Result<Vec<(u64, String)>> {
     Ok(found)
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {
+fn failed_in(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {
     let path = path.to_owned();
     move |source| BuildError::Io { path, source }
 }
@@ -574,7 +574,7 @@ fn compare(file: &File, path: &Path, row: &BlockRef) -> Result<(), BuildError> {
 fn read_block(file: &File, path: &Path, row: &BlockRef) -> Result<Buffer, BuildError> {
     let len = row.len as usize;
     let mut buffer = Buffer::zeroed(len.next_multiple_of(ALIGN_BYTES as usize));
-    file.read_exact_at(&mut buffer, row.offset).map_err(at(path))?;
+    file.read_exact_at(&mut buffer, row.offset).map_err(failed_in(path))?;
     if crc32c::crc32c(&buffer[..len]) != row.crc {
         return Err(BuildError::ReadBack { path: path.to_owned(), offset: row.offset });
     }

@@ -272,7 +272,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a member does not take a checkpoint with the revision of its own",
         rule: "R14",
-        file: "src/checkpoint/manifest.rs",
+        file: "src/checkpoint/join.rs",
         replace: "self.at >= needs.at",
         with: "self.at > needs.at",
     },

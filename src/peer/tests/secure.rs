@@ -225,7 +225,7 @@ fn a_checkpoint_goes_the_same_way() {
                 .expect("threads");
         let checkpoints = Checkpoints::new(&members(2, &all), LANES, Arc::new(second.clone()));
         let ask = |at| {
-            let needs = Needs { at: crate::keys::Revision(at), cuts: Vec::new() };
+            let needs = Needs { at: crate::keys::Revision(at), ..Needs::default() };
             checkpoints.ask(1, std::slice::from_ref(&url), &needs, false).expect("an answer")
         };
         assert!(ask(8).is_none());

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use cored_wal::Buffer;
 
-use super::{BuildError, PAUSE, WRITE_BYTES, at};
+use super::{BuildError, PAUSE, WRITE_BYTES, failed_in};
 use crate::checkpoint::ALIGN_BYTES;
 use crate::mvcc::build::Sink;
 use crate::node::limits;
@@ -111,8 +111,8 @@ impl BlockFile {
     ) -> Result<BlockFile, BuildError> {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(FILE_MODE);
-        files::step().map_err(at(&path))?;
-        let file = options.open(&path).map_err(at(&path))?;
+        files::step().map_err(failed_in(&path))?;
+        let file = options.open(&path).map_err(failed_in(&path))?;
         files::make_direct(&file);
         let buffer = Buffer::with_capacity(2 * WRITE_BYTES);
         let memory_bytes = limits::memory_bytes();
@@ -120,8 +120,8 @@ impl BlockFile {
     }
 
     fn write(&mut self) -> Result<(), BuildError> {
-        files::step().map_err(at(&self.path))?;
-        self.file.write_all_at(&self.buffer, self.offset).map_err(at(&self.path))?;
+        files::step().map_err(failed_in(&self.path))?;
+        self.file.write_all_at(&self.buffer, self.offset).map_err(failed_in(&self.path))?;
         self.offset += self.buffer.len() as u64;
         self.buffer.clear();
         // The second half of the work is to read the blocks back.
@@ -133,8 +133,8 @@ impl BlockFile {
     /// Writes the rest and syncs the file. Returns whether the file has any blocks.
     pub(super) fn finish(&mut self) -> Result<bool, BuildError> {
         self.write()?;
-        files::step().map_err(at(&self.path))?;
-        self.file.sync_all().map_err(at(&self.path))?;
+        files::step().map_err(failed_in(&self.path))?;
+        self.file.sync_all().map_err(failed_in(&self.path))?;
         Ok(self.offset > 0)
     }
 }

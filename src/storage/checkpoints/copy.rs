@@ -9,12 +9,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{BLOCKS, BuildError, Checkpoints, Found, Hurry, at, block_file, read_block};
+use super::{BLOCKS, BuildError, Checkpoints, Found, Hurry, block_file, failed_in, read_block};
 use crate::checkpoint::{ALIGN_BYTES, HEAD, Manifest, Needs, Snapshot};
 use crate::node::clock::Clock;
 use crate::order::Order;
 use crate::peer::CheckpointSource;
 use crate::release::Release;
+use crate::replay::CheckpointState;
 use crate::storage::backups::Newest;
 use crate::storage::files::{self, FILE_MODE};
 
@@ -49,7 +50,7 @@ impl Outgoing {
         let found = self.newest.wait_for(self.made_within, |found| {
             let is_enough = found.is_some_and(|found| {
                 let cuts = found.manifest.cuts.iter().map(|cut| cut.index);
-                found.manifest.has(needs)
+                found.manifest.has(needs, self.order.watermark())
                     && found.manifest.release() <= release
                     && self.order.has_all_after(cuts)
             });
@@ -115,8 +116,8 @@ impl Checkpoints {
         self.newest().map_or_else(Needs::default, |found| found.manifest.needs())
     }
 
-    /// Receives the checkpoint of another member. Publishes it as the newest one, or the own one with its cuts, which is
-    /// enough if that has a higher revision. Returns the revision.
+    /// Receives the checkpoint of another member. Publishes it as the newest one, joined with the own one
+    /// ([`Manifest::join`]). Returns the revision.
     ///
     /// # Errors
     /// [`BuildError`]
@@ -136,15 +137,16 @@ impl Checkpoints {
 
     fn receive_as(&self, number: u64, from: &mut impl Read) -> Result<Manifest, BuildError> {
         let path = self.name(number, BLOCKS);
-        let damaged = |what: String| at(&path)(io::Error::new(io::ErrorKind::InvalidData, what));
+        let damaged =
+            |what: String| failed_in(&path)(io::Error::new(io::ErrorKind::InvalidData, what));
         let mut head = vec![0; HEAD];
-        from.read_exact(&mut head).map_err(at(&path))?;
+        from.read_exact(&mut head).map_err(failed_in(&path))?;
         let (begin, len) = Snapshot::manifest_bytes(&head).map_err(|e| damaged(e.to_string()))?;
         if len > MANIFEST_BYTES_MAX {
             return Err(damaged(format!("its manifest has {len} bytes")));
         }
         head.resize((begin + len).next_multiple_of(ALIGN_BYTES as usize), 0);
-        from.read_exact(&mut head[HEAD..]).map_err(at(&path))?;
+        from.read_exact(&mut head[HEAD..]).map_err(failed_in(&path))?;
         let Snapshot { manifest, .. } =
             Snapshot::decode(&head).map_err(|error| damaged(error.to_string()))?;
         if manifest.cluster != self.identity.cluster
@@ -152,10 +154,9 @@ impl Checkpoints {
         {
             return Err(damaged("it is of another cluster".to_owned()));
         }
+        CheckpointState::of(&manifest).map_err(|error| damaged(error.to_string()))?;
         let own = self.newest().map(|found| &*found.manifest);
-        let Some((joined, is_theirs)) = Manifest::join(own, manifest) else {
-            return Err(damaged("it is not what was asked for".to_owned()));
-        };
+        let (joined, is_theirs) = Manifest::join(own, manifest);
         let mut manifest = Manifest { number, member: self.identity.member, ..joined };
         if !is_theirs {
             self.publish(&manifest)?;
@@ -164,23 +165,23 @@ impl Checkpoints {
         // The whole stream is stored as the block file: the offsets in the manifest are those of the stream.
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(FILE_MODE);
-        let mut file = options.open(&path).map_err(at(&path))?;
-        file.write_all(&head).map_err(at(&path))?;
+        let mut file = options.open(&path).map_err(failed_in(&path))?;
+        file.write_all(&head).map_err(failed_in(&path))?;
         let (mut block, mut written) = (Vec::new(), head.len() as u64);
         for row in &mut manifest.blocks {
             row.file = number;
             block.resize((row.len as usize).next_multiple_of(ALIGN_BYTES as usize), 0);
-            from.read_exact(&mut block).map_err(at(&path))?;
+            from.read_exact(&mut block).map_err(failed_in(&path))?;
             if crc32c::crc32c(&block[..row.len as usize]) != row.crc {
                 return Err(damaged(format!("the block at {} is damaged", row.offset)));
             }
-            file.write_all(&block).map_err(at(&path))?;
+            file.write_all(&block).map_err(failed_in(&path))?;
             files::begin_writing(&file, written, block.len());
             written += block.len() as u64;
         }
         // The blocks are not read back from the disk: that would take as long as all the rest, and a damaged one can be
         // replaced, since other members have the same data.
-        file.sync_all().map_err(at(&path))?;
+        file.sync_all().map_err(failed_in(&path))?;
         self.publish(&manifest)?;
         Ok(manifest)
     }
@@ -220,7 +221,7 @@ mod tests {
             drop(to);
             (sent, reader.join().expect("no panic"))
         };
-        let further = Needs { at: crate::keys::Revision(i64::MAX), cuts: Vec::new() };
+        let further = Needs { at: crate::keys::Revision(i64::MAX), ..Needs::default() };
         assert_eq!(sent(&further), (false, Vec::new()));
         let _other = source.hurry.await_checkpoint();
         assert_eq!(sent(&further), (false, Vec::new()));
