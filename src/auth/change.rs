@@ -204,6 +204,12 @@ impl Store {
         Auth { enabled: self.enabled, revision: self.revision, ..Auth::default() }
     }
 
+    /// Whether this store has a later change than `change`.
+    #[must_use]
+    pub fn is_after(&self, change: &Auth) -> bool {
+        self.same().version() > change.version()
+    }
+
     /// A record that only raises the auth revision.
     fn next(&self) -> Auth {
         Auth { revision: self.revision + 1, ..self.same() }

@@ -98,6 +98,9 @@ impl ControlState {
             Control::Alarm { member, alarm, on } => {
                 self.alarms.set(*alarm, *member, *on);
             }
+            // A checkpoint can have later records, and its member may answer reads before it has them in its log. But
+            // another cluster that this one follows can have any auth revision.
+            Control::Auth(change) if self.auth.is_after(change) && !self.alarms.follows() => {}
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
             Control::Member(member) => {
                 self.published.insert(member.id, member.clone());
@@ -201,6 +204,22 @@ mod tests {
         state.controls(Revision(9)).iter().for_each(|control| again.change(control));
         assert_eq!(again, state);
         assert_eq!((state.leases.len(), state.compacted), (2, Revision(5)));
+    }
+
+    #[test]
+    fn a_record_that_is_applied_again_does_not_bring_back_older_users() {
+        let auth = |revision, enabled| Control::Auth(Auth { revision, enabled, ..Auth::default() });
+        let records = [auth(2, false), auth(2, true), auth(3, false), auth(3, true)];
+        let mut state = ControlState::default();
+        for record in &records {
+            let before = state.clone();
+            state.change(record);
+            assert_ne!(state, before);
+        }
+        for record in &records {
+            state.change(record);
+            assert_eq!((state.auth.revision(), state.auth.is_enabled()), (3, true));
+        }
     }
 
     #[test]
