@@ -306,7 +306,7 @@ impl World {
         while (self.members.len() as u64) < newest {
             let (id, lanes) = (self.members.len() as u64 + 1, self.lanes);
             let sizes = Sizes::small(&mut self.random);
-            let binary = self.present().map(|at| self.members[at].binary).max();
+            let binary = self.present().map(|at| self.members[at].intended_binary()).max();
             self.members.push(Member::new(id, configuration, lanes, sizes, &mut self.random));
             let new = self.members.len() - 1;
             self.members[new].binary = binary.unwrap_or_default();

@@ -24,6 +24,11 @@ pub(super) struct Operator {
 }
 
 impl Member {
+    /// The release that this member would have without a mistake of the operator. New members get the newest of these.
+    pub(super) fn intended_binary(&self) -> Release {
+        if self.is_too_early { Release::NEXT } else { self.binary }
+    }
+
     /// The version of the cluster, if this member serves clients and can tell it.
     fn version(&self) -> Option<ClusterVersion> {
         self.cores[0].is_open.then(|| self.cores[0].engine.version())
