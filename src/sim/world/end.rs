@@ -62,7 +62,7 @@ impl World {
                 2 => self.elect_paused_member()?,
                 3 | 4 => self.fill_disks()?,
                 5 if self.random.one_in(3) => self.slow_down_disks()?,
-                5 => self.hang_leaders_disks()?,
+                5 => self.hang_disks()?,
                 6 => self.lose_disk()?,
                 7..=9 => self.ask_members_alone()?,
                 10 => self.need_member_that_is_behind()?,

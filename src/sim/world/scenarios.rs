@@ -20,6 +20,9 @@ use crate::sim::trace::Who;
 /// The longest time for an election. Most take less than 5 s here, because each message takes about 100 ms.
 const WITHIN_MS: u64 = 20_000;
 
+/// The longest time in which a leader goes on although a write to its disks hangs: an election timeout, and some messages.
+const HANGS_WITHIN_MS: u64 = 2500;
+
 /// The longest time until writes are refused or accepted after disks have changed.
 const DISKS_WITHIN_MS: u64 = 60_000;
 
@@ -275,29 +278,25 @@ impl World {
         Err(self.stuck(what).into())
     }
 
-    /// The disks of the leader hang. Its heartbeats go on, but another member must lead, and must answer writes.
-    pub(super) fn hang_leaders_disks(&mut self) -> Result<(), End> {
+    /// The disks of a member hang, mostly those of the leader. Its heartbeats go on, but another member must lead, and writes
+    /// must succeed.
+    pub(super) fn hang_disks(&mut self) -> Result<(), End> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
         }
-        let old = self.leader().expect("there is a leader after all work");
-        self.members[old].disks_hang = true;
-        self.say(Who::Member(self.members[old].id), format_args!("has disks that hang"));
-        // A put can be refused because users have just changed. Without a write, nobody notices the disks.
-        for client in 2..5 {
+        self.write_until(true, &[])?;
+        let old = self.leader().expect("it has just written");
+        let sick = if self.random.one_in(2) { old } else { self.any_member() };
+        self.members[sick].disks_hang = true;
+        self.say(Who::Member(self.members[sick].id), format_args!("has disks that hang"));
+        // Without a write, nobody notices the disks. Some puts are refused, because they have an old token.
+        for client in 2..10 {
             let put = self.any_put();
             self.ask_core_of(old, client, put);
-            for _ in 0..5 {
-                for _ in 0..64 {
-                    self.work()?;
-                }
-                self.tick_all(100);
-            }
         }
-        let is_replaced = |world: &World| world.leaders().any(|it| it != old);
-        self.work_until("a leader whose disks hang is not replaced", is_replaced)?;
-        let new = self.leaders().find(|it| *it != old).expect("just seen");
-        self.write_at(new)
+        let has_given_up = |world: &World| world.leaders().all(|it| it != sick);
+        self.work_within(HANGS_WITHIN_MS, "a leader whose disks hang goes on", has_given_up)?;
+        self.write_until(true, &[])
     }
 
     /// Each write to the disks of the leader takes 500 ms, so another member must lead. If the others need 400 ms, none may.
@@ -319,7 +318,7 @@ impl World {
                 for (at, member) in self.members.iter_mut().enumerate() {
                     member.disks_hang = if at == old { tick < 5 } else { are_all_slow && tick < 4 };
                 }
-                (0..250).try_for_each(|_| self.work())?;
+                (0..100 * self.members.len()).try_for_each(|_| self.work())?;
                 self.tick_all(100);
             }
             if is_replaced(self) {
@@ -331,7 +330,7 @@ impl World {
                 Err(self.stuck("the leader changes although no disk is much faster").into())
             }
             (false, false) => Err(self.stuck("a leader with slow disks is not replaced").into()),
-            _ => Ok(()),
+            _ => self.write_until(true, &[]),
         }
     }
 
@@ -524,7 +523,16 @@ impl World {
         what: &str,
         is_done: impl Fn(&World) -> bool,
     ) -> Result<(), End> {
-        let by_ms = self.now_ms + WITHIN_MS;
+        self.work_within(WITHIN_MS, what, is_done)
+    }
+
+    fn work_within(
+        &mut self,
+        within_ms: u64,
+        what: &str,
+        is_done: impl Fn(&World) -> bool,
+    ) -> Result<(), End> {
+        let by_ms = self.now_ms + within_ms;
         for round in 1_u64.. {
             if is_done(self) {
                 return Ok(());
