@@ -379,11 +379,16 @@ impl Engine {
         self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
     }
 
-    /// The revision of the last compaction, and the version of the list of members, that are in effect on this core. For the
-    /// simulation.
+    /// The revision of the last compaction that is in effect on this core. For the simulation.
     #[cfg(any(test, feature = "sim"))]
-    pub fn compacted_and_list(&self) -> (Revision, u64) {
-        (self.core.control.compacted, self.core.members.configuration.version)
+    pub fn compacted(&self) -> Revision {
+        self.core.control.compacted
+    }
+
+    /// The version of the list of members that is in effect on this core. For the simulation.
+    #[cfg(any(test, feature = "sim"))]
+    pub fn list_version(&self) -> u64 {
+        self.core.members.configuration.version
     }
 
     /// Asserts the invariants of this core between two turns. For the simulation.

@@ -86,8 +86,8 @@ impl Restarts {
 
     /// A core of `member` that serves clients has ended a turn.
     pub(super) fn served(&mut self, member: usize, engine: &Engine) -> Result<(), Violation> {
-        let (compacted, _) = engine.compacted_and_list();
-        let now = Control { auth_revision: engine.auth().revision(), compacted };
+        let now =
+            Control { auth_revision: engine.auth().revision(), compacted: engine.compacted() };
         if let Some(before) = self.control_before.get(&member).filter(|it| it.max(now) != now) {
             let text = format!("serves with {now:?}, and with {before:?} before its last start");
             return Err(Violation::new(format!("member {} {text}", member + 1)));

@@ -24,7 +24,7 @@ impl World {
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
         }
-        let (_, known) = core.engine.compacted_and_list();
+        let known = core.engine.list_version();
         for (_, message) in &core.fx.peers {
             // With an older list, its quorum may not overlap with one that has committed entries (R4).
             if let PeerMessage::AskEntries { term, .. } = message
