@@ -139,7 +139,13 @@ fn the_log_tells_who_leads_and_why() {
     assert_eq!(status, 200, "{answer}");
     let lost = "a member no longer leads";
     says(&cluster, leader, from[leader], lost, &[&names[leader], "asked to pass the lead on"]);
-    says(&cluster, next, from[next], "this member stands for election", &["term"]);
+    says(
+        &cluster,
+        next,
+        from[next],
+        "this member stands for election",
+        &["term", "no longer leads: "],
+    );
     for at in [0, 1, 2] {
         says(&cluster, at, from[at], "a member leads the cluster", &[&names[next]]);
     }

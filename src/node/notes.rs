@@ -28,7 +28,13 @@ pub(super) fn log(note: Note) {
                 tracing::warn!(alarm, from, "alarm disarmed");
             }
         }
-        Note::Election { term } => tracing::info!(term, "this member stands for election"),
+        Note::Election { term, why_lost } => {
+            let reason = match why_lost {
+                Some(why) => format!("the last leader no longer leads: {why}"),
+                None => "this member has heard no leader since its start".to_owned(),
+            };
+            tracing::info!(term, reason, "this member stands for election");
+        }
         Note::Leads { leader, term } => tracing::info!(%leader, term, "a member leads the cluster"),
         Note::LeaderLost { leader, reason } => {
             tracing::warn!(%leader, reason, "a member no longer leads the cluster");

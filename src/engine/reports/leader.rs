@@ -10,6 +10,8 @@ pub struct LeaderNotes {
     term: u64,
     /// Whether this member has stood for election since there was a leader.
     stands: bool,
+    /// Why the last leader no longer leads.
+    why_lost: Option<&'static str>,
 }
 
 impl LeaderNotes {
@@ -27,6 +29,7 @@ impl LeaderNotes {
                     (_, true) => "another member stands for election",
                 });
                 fx.notes.push(Note::LeaderLost { leader: core.named(lost), reason });
+                self.why_lost = Some(reason);
             }
             if let Some(leader) = leader {
                 fx.notes.push(Note::Leads { leader: core.named(leader), term });
@@ -35,7 +38,7 @@ impl LeaderNotes {
         }
         if let Some(term) = stands.filter(|_| !self.stands) {
             self.stands = true;
-            fx.notes.push(Note::Election { term });
+            fx.notes.push(Note::Election { term, why_lost: self.why_lost });
         }
     }
 }

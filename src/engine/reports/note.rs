@@ -42,6 +42,8 @@ pub enum Note {
     Election {
         /// The term that it wants to lead.
         term: u64,
+        /// The reason of the last [`Note::LeaderLost`]; `None` if this member has known no leader since its start.
+        why_lost: Option<&'static str>,
     },
     /// The cluster has a new leader.
     Leads {
