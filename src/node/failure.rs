@@ -105,7 +105,7 @@ pub enum Failure {
         path: PathBuf,
     },
     /// The leader counts on data that this member does not have.
-    #[error("{0}. Was its data directory replaced by an older copy?{advice}", advice = REPLACE)]
+    #[error("{0}. {advice}", advice = after_contradiction(.0))]
     Contradiction(#[from] Contradiction),
     /// A member of a cluster finds damage in its data directory.
     #[error("{0}.{advice}", advice = REPLACE)]
@@ -217,6 +217,17 @@ pub enum Failure {
 /// Advice for a member whose data the other members have, too.
 const REPLACE: &str = " If other members of the cluster run, replace this one: `etcdctl member remove`, `etcdctl member \
      add`, then start it with an empty data directory and --initial-cluster-state existing";
+
+/// What an operator can do about a contradiction.
+fn after_contradiction(contradiction: &Contradiction) -> String {
+    match contradiction {
+        // All members get the record of that epoch, so a new one would end in the same way.
+        Contradiction::Epoch { .. } => {
+            "Keep a copy of all data directories, and restore the cluster from a backup".to_owned()
+        }
+        _ => format!("Was its data directory replaced by an older copy?{REPLACE}"),
+    }
+}
 
 /// Advice for a member that is older than its data.
 const GO_BACK: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
