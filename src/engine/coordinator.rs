@@ -386,7 +386,7 @@ impl Coordinator {
         // A waiting move goes before the next checkpoint.
         self.begin_waiting_move(core, fx);
         if others_wait {
-            self.checkpoint.begin(core, fx);
+            self.checkpoint.begin_for_clients(core, fx);
         }
     }
 

@@ -209,7 +209,7 @@ impl Checkpointing {
         match self.stage {
             Stage::Idle => {
                 self.waiting.push(origin);
-                self.decide("a client asks for it", core, fx);
+                self.begin_for_clients(core, fx);
             }
             // R is not chosen yet, so this checkpoint will contain what the client needs.
             Stage::Marking { .. } | Stage::AwaitingWatermark { .. } => self.waiting.push(origin),
@@ -218,6 +218,11 @@ impl Checkpointing {
                 fx.build_percent = 100;
             }
         }
+    }
+
+    /// Begins the checkpoint that clients wait for.
+    pub fn begin_for_clients(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.decide("a client asks for it", core, fx);
     }
 
     /// Begins a checkpoint if it is time. Repeats a failed build. Ends the throttling of a build
@@ -306,7 +311,7 @@ impl Checkpointing {
     }
 
     /// Begins a checkpoint: asks all cores for the cuts of their lanes.
-    pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
+    fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
         let cuts = vec![Cut::default(); usize::from(core.lane_count)];
         self.wanted = false;
         // After a start from a checkpoint, the control state can be ahead of the logs. These still get older entries, which can

@@ -32,6 +32,7 @@
 //! growth     how much log and memory were used since the last checkpoint
 //! ```
 //!
+//! What a checkpoint and a range move have to do with each other is in [`coordinator`](crate::engine::coordinator).
 //! While a checkpoint is built, clients may write only so much that log and memory suffice (`write_limit`).
 
 pub mod build;
