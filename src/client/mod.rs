@@ -5,6 +5,7 @@
 //! ```text
 //! calls       the methods of the API     connection    gRPC over one connection
 //! revisions   reads the changes of a whole cluster, revision by revision
+//! snapshot    downloads a backup
 //! discovery   finds the members of a new cluster with the help of another cluster
 //! ```
 
@@ -12,6 +13,7 @@ mod calls;
 mod connection;
 pub mod discovery;
 pub mod revisions;
+pub mod snapshot;
 
 use std::cell::RefCell;
 use std::io;

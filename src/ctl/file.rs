@@ -14,16 +14,8 @@ use super::bbolt::Database;
 use super::failure::Failure;
 use super::own;
 use cored::checkpoint::Snapshot;
+use cored::client::snapshot::{SHA256_BYTES, has_checksum};
 use cored::mvcc::base::{Image, Mapped};
-
-/// Bytes of the checksum at the end of a backup.
-pub const SHA256_BYTES: usize = 32;
-
-/// Whether a file of this length has a checksum at its end. Without one its length is a multiple of 512.
-#[must_use]
-pub fn has_checksum(bytes: u64) -> bool {
-    bytes % 512 == SHA256_BYTES as u64
-}
 
 /// The program that wrote a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,15 +4,11 @@
 //! The snapshot is a file without a name in the data directory, so nothing is left of it after a crash. If the source
 //! compacts the revisions after the snapshot meanwhile, the member could not follow it, and copies again.
 
-use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use cored_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use memmap2::Mmap;
-use sha2::{Digest as _, Sha256};
 use tokio::runtime::{self, LocalOptions, LocalRuntime};
 
 use super::Error;
@@ -20,20 +16,15 @@ use super::leases::is_readable;
 use crate::auth::Store;
 use crate::backup::{Backup, etcd, own};
 use crate::checkpoint;
-use crate::client::{Call as _, Client, Settings};
+use crate::client::{Client, Settings, snapshot};
 use crate::config::Config;
 use crate::keys::Revision;
 use crate::lease::Logged;
 use crate::mvcc::base::{BlockRef, Image};
 use crate::mvcc::build::{Builder, Sink as _};
 use crate::redo::{Control, FOLLOWS};
+use crate::storage::files;
 use crate::storage::restore::{Beginning, Blocks, restore};
-
-/// Bytes of the checksum at the end of a snapshot.
-const SUM_BYTES: usize = 32;
-
-/// The file is synced after each so many bytes, so that the disk has no burst of work at the end.
-const SYNC_BYTES: usize = 4 << 20;
 
 /// Makes the data directory `config.data_dir`, which must be missing or empty. Blocks the thread.
 ///
@@ -41,7 +32,6 @@ const SYNC_BYTES: usize = 4 << 20;
 /// [`Error`]
 pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
     let runtime = runtime()?;
-    DirBuilder::new().recursive(true).mode(0o700).create(&config.data_dir)?;
     let client = Client::new(settings);
     loop {
         tracing::info!("copying the source; this member serves when it has all of it");
@@ -83,40 +73,18 @@ fn snapshot(
     client: &Client,
     directory: &Path,
 ) -> Result<(Map, usize), Error> {
-    let file = file(directory)?;
-    let bytes = runtime.block_on(download(client, &file))?;
-    // SAFETY: no other process can open the file, and this one does not change it any more.
-    Ok((Map(unsafe { Mmap::map(&file)? }), bytes))
-}
-
-/// Makes a file without a name.
-fn file(directory: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(directory)
-}
-
-/// Writes the snapshot to the file. Returns its length without the checksum, which is checked.
-async fn download(client: &Client, mut file: &File) -> Result<usize, Error> {
-    let mut stream = client.open(SnapshotRequest::PATH).await?;
-    stream.send(&SnapshotRequest {}, true);
-    let (mut sum, mut tail, mut bytes, mut synced) = (Sha256::new(), Vec::new(), 0, 0);
-    while let Some(SnapshotResponse { blob, .. }) = stream.next().await? {
-        file.write_all(&blob)?;
-        bytes += blob.len();
-        if bytes >= synced + SYNC_BYTES {
-            file.sync_data()?;
-            synced = bytes;
+    let file = files::unnamed(directory)?;
+    runtime.block_on(snapshot::download(client, &file)).map_err(|error| match error {
+        snapshot::Error::Server(error) => Error::Source(error),
+        snapshot::Error::File(error) => Error::Io(error),
+        snapshot::Error::Damaged(_) => {
+            Error::Refused("the snapshot of the source has a wrong checksum".into())
         }
-        // Only at the end is it known which bytes are the checksum.
-        tail.extend_from_slice(&blob);
-        let done = tail.len().saturating_sub(SUM_BYTES);
-        sum.update(&tail[..done]);
-        tail.drain(..done);
-    }
-    if bytes % 512 != SUM_BYTES || sum.finalize()[..] != tail[..] {
-        return Err(Error::Refused("the snapshot of the source has a wrong checksum".into()));
-    }
-    Ok(bytes - SUM_BYTES)
+    })?;
+    // SAFETY: no other process can open the file, and this one does not change it any more.
+    let mapped = unsafe { Mmap::map(&file)? };
+    let bytes = mapped.len() - snapshot::SHA256_BYTES;
+    Ok((Map(mapped), bytes))
 }
 
 fn of_etcd(

@@ -1,9 +1,9 @@
 //! File operations: atomic replacement, durable directories, and hints for the page cache.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 /// Only the owner may read a member's files.
@@ -38,6 +38,13 @@ pub(crate) fn replace(path: &Path, new: &Path, content: &[u8]) -> io::Result<()>
 pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     let here = Path::new(".");
     File::open(if path.as_os_str().is_empty() { here } else { path })?.sync_all()
+}
+
+/// Makes a file without a name in `directory`, and the directory if it is missing. Nothing is left of the file after a crash.
+pub(crate) fn unnamed(directory: &Path) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).mode(FILE_MODE).custom_flags(libc::O_TMPFILE).open(directory)
 }
 
 /// Disk space of a file, or of a directory with all its files.

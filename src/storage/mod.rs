@@ -1,4 +1,5 @@
-//! Everything that reads or writes the data directory of a member.
+//! Everything that reads or writes the data directory of a member. Only the certificates of `--auto-tls` there are
+//! written by [`tls`](crate::tls).
 //!
 //! ```text
 //! data_dir       creates and locks it; who the member is
