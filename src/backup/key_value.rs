@@ -36,16 +36,7 @@ pub fn decode(mut message: &[u8]) -> Option<VersionRef<'_>> {
 }
 
 fn take_number(message: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
-        let (byte, rest) = message.split_first()?;
-        *message = rest;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-    }
-    None
+    prost::encoding::decode_varint(message).ok()
 }
 
 /// Removes the length of a message and the message itself from the beginning of `message`.
