@@ -50,7 +50,7 @@ pub struct Memory(Rc<Shared>);
 
 struct Shared {
     bytes_max: usize,
-    round: Duration,
+    round_time: Duration,
     used: Cell<usize>,
     /// Bytes of the requests that wait.
     waiting_bytes: Cell<usize>,
@@ -82,9 +82,24 @@ struct Client {
     place: Cell<Option<Place>>,
     /// The current round, see [`Account::begin_round`].
     round: Cell<u32>,
-    /// The number of answers that are being sent, and that of backups, by the number of rounds since the client has
-    /// received the last part.
-    sending: RefCell<VecDeque<[usize; 2]>>,
+    /// What is being sent, by the number of rounds since the client has received the last part.
+    sending: RefCell<VecDeque<Sending>>,
+}
+
+/// How many of each kind are being sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Sending {
+    answers: usize,
+    backups: usize,
+}
+
+impl Sending {
+    const NOTHING: Sending = Sending { answers: 0, backups: 0 };
+
+    /// The count to which `held` belongs.
+    fn of(&mut self, held: &Held) -> &mut usize {
+        if held.is_patient { &mut self.backups } else { &mut self.answers }
+    }
 }
 
 /// A request that waits for `bytes` of memory.
@@ -114,7 +129,7 @@ impl Memory {
     pub fn new(bytes_max: usize, timeout: Duration) -> Memory {
         Memory(Rc::new(Shared {
             bytes_max,
-            round: timeout / ROUNDS_MAX,
+            round_time: timeout / ROUNDS_MAX,
             used: Cell::new(0),
             waiting_bytes: Cell::new(0),
             kept: Cell::new(0),
@@ -127,7 +142,7 @@ impl Memory {
     /// How long a round takes; see [`Account::begin_round`].
     #[must_use]
     pub fn round(&self) -> Duration {
-        self.0.round
+        self.0.round_time
     }
 
     /// An account for a new connection.
@@ -141,7 +156,7 @@ impl Memory {
             waiting_bytes: Cell::new(0),
             place: Cell::new(None),
             round: Cell::new(1),
-            sending: RefCell::new([[0, 0]].into()),
+            sending: RefCell::new([Sending::NOTHING].into()),
         })))
     }
 }
@@ -225,7 +240,7 @@ impl Account {
     #[must_use]
     pub fn is_sending(&self) -> bool {
         let Some(client) = &self.0 else { return false };
-        client.sending.borrow().iter().any(|counts| *counts != [0, 0])
+        client.sending.borrow().iter().any(|counts| *counts != Sending::NOTHING)
     }
 
     /// Begins a new round. Returns whether the connection must be closed, because its client has received less than a
@@ -237,15 +252,14 @@ impl Account {
         let Some(client) = &self.0 else { return false };
         client.round.update(|round| round + 1);
         let mut sending = client.sending.borrow_mut();
-        sending.push_front([0, 0]);
-        while sending.len() > 1 && sending.back() == Some(&[0, 0]) {
+        sending.push_front(Sending::NOTHING);
+        while sending.len() > 1 && sending.back() == Some(&Sending::NOTHING) {
             sending.pop_back();
         }
         // The last part was received in the round that has ended, or before so many complete rounds.
-        let [rounds, backup_rounds] = [0, 1].map(|kind| {
-            let oldest = sending.iter().rposition(|counts| counts[kind] > 0);
-            oldest.map_or(0, |oldest| oldest as u32 - 1)
-        });
+        let complete = |oldest: Option<usize>| oldest.map_or(0, |oldest| oldest as u32 - 1);
+        let rounds = complete(sending.iter().rposition(|counts| counts.answers > 0));
+        let backup_rounds = complete(sending.iter().rposition(|counts| counts.backups > 0));
         backup_rounds >= PATIENT_ROUNDS_MAX || rounds >= client.rounds_max()
     }
 }
@@ -264,7 +278,7 @@ impl Client {
     fn has_waited(&self, rounds: u32) -> bool {
         let waiting = self.waiting.borrow();
         let first = waiting.values().next();
-        first.is_some_and(|first| first.since.elapsed() >= rounds * self.memory.round)
+        first.is_some_and(|first| first.since.elapsed() >= rounds * self.memory.round_time)
     }
 
     /// After how many rounds without a quarter of an answer this connection is closed.
@@ -414,11 +428,11 @@ impl Held {
         let round = client.round.get();
         let before = self.round.replace(round);
         if before != round {
-            let (mut sending, kind) = (client.sending.borrow_mut(), usize::from(self.is_patient));
+            let mut sending = client.sending.borrow_mut();
             if before > 0 {
-                sending[(round - before) as usize][kind] -= 1;
+                *sending[(round - before) as usize].of(self) -= 1;
             }
-            sending[0][kind] += 1;
+            *sending[0].of(self) += 1;
         }
     }
 }
@@ -428,8 +442,8 @@ impl Drop for Held {
         self.resize(0);
         let round = self.round.get();
         if let Some(client) = self.client.take().filter(|_| round > 0) {
-            let (age, kind) = (client.round.get() - round, usize::from(self.is_patient));
-            client.sending.borrow_mut()[age as usize][kind] -= 1;
+            let age = client.round.get() - round;
+            *client.sending.borrow_mut()[age as usize].of(self) -= 1;
         }
     }
 }
