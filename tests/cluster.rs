@@ -194,6 +194,7 @@ fn a_new_member_answers_its_first_client() {
         let (status, answer) = cluster.call(0, "/v3/kv/txn", &keys(from));
         assert_eq!(status, 200, "{answer}");
     }
+    let writers = Writers::start(cluster.ports());
     for (through, is_learner) in [(0, false), (1, true)] {
         cluster.join(through, is_learner);
         let new = cluster.members.len() - 1;
@@ -212,6 +213,7 @@ fn a_new_member_answers_its_first_client() {
         let log = cluster.members[new].process.output.text();
         assert!(log.contains("copied the checkpoint") && !log.contains("restarting"), "{log}");
     }
+    writers.end(&cluster, &[0, 1]);
     cluster.wait_equal();
 }
 
@@ -382,11 +384,16 @@ fn a_member_that_has_lost_the_others_begins_a_new_cluster() {
     put(&cluster, 3, "with another one");
     cluster.wait_equal_among(&[1, 3]);
 
-    // One of the others comes back.
-    cluster.start_again(0);
-    let output = &cluster.members[0].process.output;
-    let says = output.wait_for("data of different clusters with the same name", 0);
-    assert!(says, "{}", output.text());
+    // The others come back after all. They are a majority of their list, and do not believe that they were removed.
+    for at in [0, 2] {
+        cluster.start_again(at);
+        let output = &cluster.members[at].process.output;
+        let says = output.wait_for("data of different clusters with the same name", 0);
+        assert!(says, "{}", output.text());
+    }
+    cluster.wait_ready(0);
+    put(&cluster, 0, "in the old cluster");
+    assert_eq!((cluster.member_ids(0).len(), cluster.member_ids(1).len()), (3, 2));
 }
 
 /// Members of new clusters that are not told who the others are.

@@ -38,6 +38,11 @@ fn a_member_that_starts_alone_shows_what_it_has_shown_before() {
         http.put(&format!("{n}"), "x").expect("an answer").expect("a put");
     }
     drop(http);
+    call(&cluster, "/v3/lease/grant", &json!({ "ID": 7, "TTL": 600 }));
+    call(&cluster, "/v3/kv/put", &json!({ "key": b64("0"), "lease": 7 }));
+    call(&cluster, "/v3/maintenance/alarm", &json!({ "action": "ACTIVATE", "alarm": "NOSPACE" }));
+    let has_alarm = |cluster: &Cluster| cluster.status(1)["errors"].to_string().contains("NOSPACE");
+    wait_until("it shows the alarm", || has_alarm(&cluster));
     let revision = number(&cluster.status(1)["header"]["revision"]);
     cluster.members.iter().for_each(|member| member.process.signal(libc::SIGTERM));
     cluster.members.iter_mut().for_each(|member| assert!(member.process.end().0.success()));
@@ -47,6 +52,8 @@ fn a_member_that_starts_alone_shows_what_it_has_shown_before() {
     let shown = number(&answer["header"]["revision"]);
     assert!(shown >= revision, "{shown} after {revision}");
     assert_eq!(number(&cluster.status(1)["header"]["revision"]), shown);
+    assert_eq!(number(&answer["kvs"][0]["lease"]), 7);
+    assert!(has_alarm(&cluster), "{}", cluster.status(1));
 }
 
 #[test]

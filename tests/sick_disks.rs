@@ -6,7 +6,7 @@
 mod common;
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use common::cluster::{Cluster, wait_until};
 use common::failing_disk::{Disk, Health};
 use common::http::Http;
 use common::writers::Writers;
+use cored::checkpoint::Manifest;
 use serde_json::{Value, json};
 
 /// The longest time without a write. It is 1.1 s on a machine without other load.
@@ -29,8 +30,8 @@ fn transfer(cluster: &Cluster, to: usize) {
     }
 }
 
-/// Restarts member 0 so that its disk can hang, and transfers the leadership to it.
-fn with_a_leader_whose_disk_can_hang(cluster: &mut Cluster) -> Disk {
+/// Restarts member 0 so that its disk can hang, and transfers the leadership to `leader`.
+fn with_a_disk_that_can_hang(cluster: &mut Cluster, leader: usize) -> Disk {
     cluster.members[0].process.signal(libc::SIGTERM);
     let (status, log) = cluster.members[0].process.end();
     assert!(status.success(), "{log}");
@@ -38,7 +39,7 @@ fn with_a_leader_whose_disk_can_hang(cluster: &mut Cluster) -> Disk {
     let data = cluster.members[0].place.data();
     cluster.start_again_with(0, |command| disk = Some(Disk::of(command, &data)));
     cluster.wait_ready(0);
-    transfer(cluster, 0);
+    transfer(cluster, leader);
     disk.expect("just made")
 }
 
@@ -99,14 +100,14 @@ fn check_hanging_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
 #[test]
 fn another_member_leads_when_the_disk_of_the_leader_hangs() {
     let mut cluster = Cluster::start();
-    let disk = with_a_leader_whose_disk_can_hang(&mut cluster);
+    let disk = with_a_disk_that_can_hang(&mut cluster, 0);
     check_hanging_leader(&cluster, || disk.set(Health::Hanging), || disk.set(Health::Sound));
 }
 
 #[test]
 fn another_member_leads_when_the_disk_of_the_leader_is_slow() {
     let mut cluster = Cluster::start();
-    let disk = with_a_leader_whose_disk_can_hang(&mut cluster);
+    let disk = with_a_disk_that_can_hang(&mut cluster, 0);
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
     disk.set(Health::Slow);
@@ -119,6 +120,68 @@ fn another_member_leads_when_the_disk_of_the_leader_is_slow() {
     disk.set(Health::Sound);
     cluster.wait_equal();
     writers.end(&cluster, &[0, 1, 2]);
+}
+
+#[test]
+fn a_follower_whose_disk_hangs_or_is_slow_says_so_and_delays_nobody() {
+    let mut cluster = Cluster::start();
+    let disk = with_a_disk_that_can_hang(&mut cluster, 1);
+    let writers = Writers::patient(cluster.ports()[1..].to_vec());
+    writers.wait_for(200);
+    writers.measure();
+    disk.set(Health::Hanging);
+    wait_until("it is not ready", || {
+        page(&cluster, 0, "/readyz").1.contains("[-]disk_write failed")
+    });
+    writers.wait_for(200);
+    assert_eq!(page(&cluster, 1, "/readyz").0, 200);
+    disk.set(Health::Slow);
+    assert!(cluster.members[0].process.output.wait_for("the disk works again", 0));
+    writers.wait_for(500);
+    let (longest, failed) = writers.measured();
+    println!("a follower's disk hangs, and is slow: {longest:?} without a write");
+    assert_eq!((failed, cluster.leader(&[1, 2])), (0, 1));
+    disk.set(Health::Sound);
+    cluster.wait_equal();
+    writers.end(&cluster, &[0, 1, 2]);
+}
+
+/// Changes a value in the newest checkpoint of a data directory, and the checksum with it.
+fn falsify(data: &Path, value: &[u8]) {
+    let files = fs::read_dir(data.join("checkpoint")).expect("readable");
+    let files = files.map(|entry| entry.expect("readable").path());
+    let path = files.filter(|path| path.extension().is_some_and(|it| it == "manifest")).max();
+    let path = path.expect("a checkpoint");
+    let mut manifest = Manifest::decode(&fs::read(&path).expect("readable")).expect("sound");
+    let [block] = &mut manifest.blocks[..] else { panic!("not one block") };
+    let blocks = path.with_file_name(format!("{:012}.blocks", block.file));
+    let mut file = fs::read(&blocks).expect("readable");
+    let bytes = &mut file[block.offset as usize..][..block.len as usize];
+    let place = bytes.windows(value.len()).position(|it| it == value).expect("the value");
+    bytes[place] ^= 1;
+    block.crc = crc32c::crc32c(bytes);
+    fs::write(blocks, file).expect("writable");
+    fs::write(path, manifest.encode()).expect("writable");
+}
+
+/// Wrong memory or a bug can do that. The flag only shortens the minute between two checks.
+#[test]
+fn a_member_with_other_data_and_right_checksums_is_found_at_a_compaction() {
+    let mut cluster =
+        Cluster::start_with("http", |_| vec!["--compact-hash-check-time=100ms".into()]);
+    let put = Http::connect(cluster.members[0].place.client).put("a", "the right value");
+    let revision = put.expect("an answer").expect("a put");
+    assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
+    cluster.members[0].process.signal(libc::SIGTERM);
+    cluster.members[0].process.end();
+    falsify(&cluster.members[0].place.data(), b"the right value");
+    cluster.start_again(0);
+    cluster.wait_ready(0);
+    assert_eq!(cluster.call(1, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
+    let expected = json!([{ "memberID": cluster.id(0).to_string(), "alarm": "CORRUPT" }]);
+    let alarms = || cluster.call(1, "/v3/maintenance/alarm", &json!({})).1["alarms"].clone();
+    wait_until("an alarm is raised", || alarms().is_array());
+    assert_eq!(alarms(), expected);
 }
 
 /// A small file system that can be frozen. It is unmounted when this is dropped.
