@@ -133,7 +133,7 @@ groups:
         expr: max by (job, namespace, server_id) (etcd_debugging_server_alarms{job="cored", alarm_type="NOSPACE"}) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Member {{ $labels.server_id }} has no space, and writes are refused. Make space, then disarm the alarm."
+          summary: "Member {{ $labels.server_id }} has no space, and writes are refused. Make space. If it was the quota, also disarm the alarm."
 
       - alert: CoredDataDamaged
         expr: max by (job, namespace, server_id) (etcd_debugging_server_alarms{job="cored", alarm_type="CORRUPT"}) > 0

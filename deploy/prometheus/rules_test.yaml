@@ -123,4 +123,4 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: cored, server_id: cd }
             exp_annotations:
-              summary: Member cd has no space, and writes are refused. Make space, then disarm the alarm.
+              summary: Member cd has no space, and writes are refused. Make space. If it was the quota, also disarm the alarm.

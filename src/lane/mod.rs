@@ -131,7 +131,7 @@ impl Group {
     ///
     /// # Panics
     /// If the recovered log contradicts itself. Its frames passed their checksums, so that is a bug and not
-    /// damage to the disk.
+    /// damage to the disk. Also if the caller has not taken the record of [`Recovered::take_reset`].
     #[must_use]
     pub fn new(lane: LaneId, id: u64, voters: &Voters, recovered: Recovered) -> Group {
         let (sequence, logged_commit) = (recovered.sequence, recovered.committed());

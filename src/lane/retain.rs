@@ -21,7 +21,7 @@ pub struct Retained {
 impl Retained {
     /// Notes that entry `index` of `lane` is in `segment`. It may also be in the next one: segments are recycled
     /// in their order, so a number that is too low only keeps a segment longer. `sequence` is the number of the record
-    /// in the log; 0 will do if it is durable. O(log segments).
+    /// in the log; 0 will do if it is durable. O(log segments), and O(segments) if it overwrites entries.
     pub fn append(&mut self, segment: u64, lane: LaneId, index: u64, sequence: u64) {
         let lane = usize::from(lane.0);
         if self.newest.len() <= lane {

@@ -1,5 +1,7 @@
 //! The revision at which a new epoch begins (R5), and which records of earlier epochs it voids. Only
-//! arithmetic on numbers that the lanes report.
+//! arithmetic on numbers that the lanes report; the protocol is in `engine::epoch`.
+//!
+//! The *cut* of an epoch is that revision, P. A [`Cut`] of a checkpoint is something else: an entry of a lane.
 
 use crate::keys::{LaneId, Revision};
 use crate::lane::Cut;

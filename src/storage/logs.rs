@@ -139,7 +139,7 @@ pub(crate) fn segment_bytes(cores: u16, checkpoint_wal_bytes: u64) -> u64 {
 }
 
 /// Opens a log for each core, and reads the records of all logs above the newest checkpoint,
-/// whose state is `checkpoint` and whose keys are `base`.
+/// whose state is `checkpoint` and whose keys are `base`. If a lane begins again after the checkpoint, writes that to its log.
 ///
 /// # Errors
 /// A log is missing, damaged, belongs to another or an earlier member, or cannot be used. It was

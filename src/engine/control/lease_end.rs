@@ -1,5 +1,5 @@
-//! On the coordinator: ends leases and deletes their keys (R9). All leases that wait for their end
-//! do so in one operation over all shards:
+//! On the coordinator: ends leases and deletes their keys (R9). The leases that wait for their end, at most
+//! [`LEASES_MAX`], do so in one operation over all shards:
 //!
 //! ```text
 //! Leases   latch the leases in all shards, so that no more keys can be attached to them
