@@ -242,7 +242,7 @@ impl Engine {
         self.continue_transfer(fx);
         self.check_lead(fx);
         self.take_lanes(fx);
-        if self.follower.install_committed(&mut self.core) {
+        if self.follower.install_committed(&mut self.core, fx) {
             self.take_effect(fx);
         }
         if let Some(coordinator) = &mut self.coordinator {

@@ -46,6 +46,12 @@ pub enum Contradiction {
         /// Its term at the leader, or the term of a later entry there.
         theirs: u64,
     },
+    /// This member has all entries that the leader has committed, but they lack a revision.
+    #[error("the leader has committed revision {revision}, and no log of this member has it")]
+    Missing {
+        /// The revision.
+        revision: i64,
+    },
     /// A new leader has fewer revisions than the one before it.
     #[error(
         "epoch {epoch} begins at a lower revision than epoch {last} before it, so a member has lost data"

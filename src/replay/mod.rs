@@ -55,6 +55,8 @@ pub struct Merge {
     at: Revision,
     /// The revision of the last writes that were visited. It is above `at` while a step is not finished.
     visited: Revision,
+    /// See [`Merge::missing`].
+    missing: Option<Revision>,
     epochs: Epochs,
     lanes: Vec<Lane>,
 }
@@ -84,13 +86,20 @@ impl Merge {
     #[must_use]
     pub fn new(at: Revision, cuts: &[Cut], epochs: Epochs) -> Merge {
         let lane = |cut: &Cut| Lane { newest: cut.index, passed: *cut, ..Lane::default() };
-        Merge { at, visited: Revision::ZERO, epochs, lanes: cuts.iter().map(lane).collect() }
+        Merge { at, epochs, lanes: cuts.iter().map(lane).collect(), ..Merge::default() }
     }
 
     /// The revision up to which everything is installed.
     #[must_use]
     pub fn at(&self) -> Revision {
         self.at
+    }
+
+    /// The revision at which the last [`Merge::step`] has stopped because no lane has it. Revisions have no gaps (R3), so
+    /// entries were lost.
+    #[must_use]
+    pub fn missing(&self) -> Option<Revision> {
+        self.missing
     }
 
     /// The epochs that were recorded.
@@ -175,7 +184,8 @@ impl Merge {
     }
 
     /// Visits the next records up to revision `upto`, of about `bytes_max` bytes together. All records up to there
-    /// must have been received. Returns whether `upto` was reached; then [`Merge::at`] is `upto`.
+    /// must have been received. Returns whether `upto` was reached; then [`Merge::at`] is `upto`. Never goes
+    /// past a [missing](Merge::missing) revision.
     pub fn step(
         &mut self,
         upto: Revision,
@@ -197,8 +207,9 @@ impl Merge {
             let lowest = heads.iter_mut().filter(|(_, next)| next.is_some());
             let lowest = lowest.min_by_key(|(_, next)| next.as_ref().map(Next::order));
             let Some((cursor, next)) = lowest else { break true };
-            let order = next.as_ref().map(Next::order).expect("just filtered");
-            if order.0 > upto {
+            let (revision, is_control) = next.as_ref().map(Next::order).expect("just filtered");
+            let is_after_gap = !is_control && revision > self.at.max(self.visited).next();
+            if revision > upto || is_after_gap {
                 break true;
             }
             if bytes >= bytes_max {
@@ -221,6 +232,8 @@ impl Merge {
             lane.position = RecordPosition { piece: 0, ..position };
             lane.passed = passed;
         }
+        self.missing = Some(self.at.max(self.visited).next()).filter(|next| done && *next <= upto);
+        let done = done && self.missing.is_none();
         if done {
             self.at = upto;
         }

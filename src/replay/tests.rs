@@ -396,3 +396,16 @@ fn a_member_without_the_others_keeps_everything_up_to_the_first_gap() {
     let recovery = without_others(vec![first, second], &none);
     assert_eq!(replayed(&recovery).2, Revision(6));
 }
+
+#[test]
+fn nothing_after_a_missing_revision_is_installed() {
+    for revisions in [&[2, 4][..], &[2]] {
+        let mut data = Vec::new();
+        revisions.iter().for_each(|it| redo::encode(&mut data, &put(*it, "a"), Release::OWN));
+        let mut merge = Merge::new(Revision::FIRST, &[Cut::default()], Epochs::default());
+        merge.push(LaneId(0), vec![Committed { index: 1, term: 1, data: data.into() }].into());
+        let mut visited = 0;
+        assert!(!merge.step(Revision(4), usize::MAX, |_| visited += 1));
+        assert_eq!((visited, merge.at(), merge.missing()), (1, Revision::FIRST, Some(Revision(3))));
+    }
+}

@@ -138,7 +138,7 @@ impl Follower {
 
     /// Installs the next records that the frontiers allow. Returns whether it did; then control
     /// records may take effect.
-    pub fn install_committed(&mut self, core: &mut Core) -> bool {
+    pub fn install_committed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         if !core.follows() || core.lanes.iter().any(LaneState::is_waiting_for_keys) {
             return false;
         }
@@ -165,7 +165,12 @@ impl Follower {
         }
         let (before, upto) = (self.merge.at(), self.upto.max(self.merge.at()));
         let done = self.install_upto(core, upto, INSTALL_BYTES);
-        core.want_turn_if(!done || upto > before);
+        match self.merge.missing() {
+            Some(Revision(revision)) => {
+                fx.contradiction = Some(Contradiction::Missing { revision })
+            }
+            None => core.want_turn_if(!done || upto > before),
+        }
         true
     }
 
