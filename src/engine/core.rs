@@ -251,7 +251,6 @@ impl Core {
     /// Begins to serve as part of the leader of `epoch`.
     pub(super) fn lead(&mut self, epoch: u64) {
         self.role = EpochRole::Leading(epoch);
-        self.lanes.iter_mut().for_each(|state| state.proposals.begin());
         self.want_turn();
     }
 

@@ -55,6 +55,11 @@ impl Engine {
         self.follower.install_rest(&mut self.core, cut);
         self.take_effect(fx);
         let core = &mut self.core;
+        for state in &mut core.lanes {
+            // Not all committed entries: if this message is late, the lane may have some of the next leader already.
+            let installed = self.follower.merge().passed(state.lane());
+            state.proposals.begin(installed.index);
+        }
         self.follower.end(core, cut, epochs.clone());
         self.requests.leave();
         self.reads.leave();

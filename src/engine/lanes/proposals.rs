@@ -57,9 +57,9 @@ pub struct Proposals {
 }
 
 impl Proposals {
-    /// Called when this member begins to lead. All committed entries are installed.
-    pub fn begin(&mut self) {
-        self.covered = self.committed;
+    /// Called when this member begins to lead. The entries up to `installed` are installed or void.
+    pub fn begin(&mut self, installed: u64) {
+        self.covered = installed;
         // They belong to the epoch before.
         self.uncovered.clear();
     }

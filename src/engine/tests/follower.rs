@@ -7,6 +7,7 @@ use super::*;
 use crate::engine::message::Message;
 use crate::lane::{Cut, ELECTION_TICKS, RaftMessage, StoredKind};
 use crate::order::{EpochRecord, Epochs};
+use crate::redo;
 use crate::release::{ClusterVersion, Downgrade, Release};
 use crate::request::{MemberChange, MemberError};
 
@@ -39,6 +40,23 @@ impl Node {
 
     fn hear(&mut self, from: u64, message: PeerMessage) {
         self.turn(0, vec![Input::Peer(from, message)]);
+        self.settle();
+    }
+
+    /// Both cores begin to serve an epoch that has ended. Core 1 hears first that it has.
+    fn lead_too_late(&mut self, epoch: u64) {
+        let at = self.order.watermark();
+        let mut epochs = Epochs::default();
+        epochs.push(EpochRecord { epoch, cut: at, barriers: vec![(0, 0); 2] }).expect("the first");
+        let epochs = Arc::new(epochs);
+        self.order.serve(epoch, at);
+        let from_first =
+            |message: epoch::Message| (CoreId(0), CoreMessage { epoch, message: message.into() });
+        let serve = || from_first(epoch::Message::Serve { epochs: Arc::clone(&epochs) });
+        let ended = || from_first(epoch::Message::Ended { epoch });
+        self.mesh[0].push_front(serve());
+        self.mesh[0].push_back(ended());
+        self.mesh[1].extend([ended(), serve()]);
         self.settle();
     }
 
@@ -151,7 +169,7 @@ fn log_commits(node: &mut Node) {
 #[test]
 fn a_follower_keeps_no_times_of_leases() {
     let mut node = following(None);
-    let grant = crate::redo::Control::Grant { lease: LeaseId(7), ttl_s: 60 };
+    let grant = redo::Control::Grant { lease: LeaseId(7), ttl_s: 60 };
     node.engines[0].change_control(grant, None, &mut Effects::default());
     let coordinator = node.engines[0].coordinator.as_ref().expect("on the core of lane 0");
     assert_eq!(coordinator.leases.ends.clock.by_end().count(), 0, "nothing would remove them");
@@ -220,10 +238,28 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     // The operator has asked again. Both records take effect between two ticks.
     for downgrade in [Downgrade::Begun, Downgrade::Written] {
         let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
-        let version = crate::redo::Control::Version(version);
+        let version = redo::Control::Version(version);
         node.engines[0].change_control(version, None, &mut Effects::default());
     }
     assert!(node.engines[0].stats().has_newer_formats);
+}
+
+/// Core 0 stood still when it was about to tell core 1 to serve.
+#[test]
+fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
+    let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
+    let (mut data, revision) = (Vec::new(), Revision(2));
+    let writes = vec![redo::Write { key: "x".into(), change: redo::Change::Delete }];
+    redo::encode(&mut data, &redo::Record::Write { revision, writes }, Release::OLDEST);
+    let entries = vec![Entry { index: 1, term: 7, data: data.into(), ..Entry::default() }].into();
+    let (msg_type, from, to) = (MessageType::MsgAppend, LEADER, 1);
+    let append = RaftMessage { msg_type, from, to, term: 7, commit: 1, entries, ..<_>::default() };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(1), append));
+    node.lead_too_late(6);
+    let (commits, replicated) = ([0, 1].into(), [0; 2].into());
+    let frontier = Frontier { epoch: 7, at: revision, commits, replicated };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    assert_eq!(node.order.watermark(), revision);
 }
 
 #[test]
@@ -235,20 +271,8 @@ fn a_read_that_an_epoch_interrupts_begins_again() {
     let read = pb::RangeRequest { serializable: true, ..everything() };
     let id = node.send(1, Request::Range(read));
 
-    // Core 0 has begun to serve when the read arrives there. Core 1 hears first that the epoch has ended.
-    let epoch = 6;
-    let mut epochs = Epochs::default();
-    epochs.push(EpochRecord { epoch, cut: at, barriers: vec![(0, 0); 2] }).expect("the first");
-    let epochs = Arc::new(epochs);
-    node.order.serve(epoch, at);
-    let from_first =
-        |message: epoch::Message| (CoreId(0), CoreMessage { epoch, message: message.into() });
-    let serve = || from_first(epoch::Message::Serve { epochs: Arc::clone(&epochs) });
-    let ended = || from_first(epoch::Message::Ended { epoch });
-    node.mesh[0].push_front(serve());
-    node.mesh[0].push_back(ended());
-    node.mesh[1].extend([ended(), serve()]);
-    node.settle();
+    // Core 0 has begun to serve when the read arrives there.
+    node.lead_too_late(6);
     assert!(node.answers.remove(&id).is_some_and(|answer| answer.is_ok()));
 }
 
