@@ -11,7 +11,7 @@
 
 use super::Manifest;
 use crate::keys::{LaneId, Revision};
-use crate::redo::{Control, Record, Seen};
+use crate::redo::{Control, FOLLOWS, Record, Seen};
 
 /// What a member needs of the checkpoint of another one (R14). The default is for a member without a checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -85,14 +85,26 @@ impl Manifest {
 
     /// The cuts of a checkpoint are marked before its control state is copied, so that can contain records after the cut, and
     /// the one of `other` can be newer although its cut is not. The leader sends these records again, but a start needs each
-    /// [`Part`] at once. Leases and alarms have no version to compare: they are older until these records have arrived.
+    /// [`Part`] at once. The rest, such as leases and alarms, has no version to compare, and is older until then.
     fn control_with_newer_parts_of(&self, other: &Manifest) -> Vec<u8> {
         let mut newer = vec![Part::Epochs, Part::Members, Part::Users, Part::Compaction];
         newer.retain(|part| other.version_of(*part) > self.version_of(*part));
+        // The auth revision of another cluster can fall, if that is restored.
+        newer.retain(|part| *part != Part::Users || !other.follows());
         let is_newer = |record: &Seen| Part::of(record).is_some_and(|(it, _)| newer.contains(&it));
         let kept = self.records().filter(|(record, _)| !is_newer(record));
         let taken = other.records().filter(|(record, _)| is_newer(record));
         kept.chain(taken).flat_map(|(_, bytes)| bytes).copied().collect()
+    }
+
+    /// Whether the cluster followed another one.
+    fn follows(&self) -> bool {
+        self.records().any(|(record, _)| match record {
+            Seen::Other(Record::Control { control, .. }) => {
+                matches!(control, Control::Alarm { alarm: FOLLOWS, on: true, .. })
+            }
+            _ => false,
+        })
     }
 
     /// `None` if the control state has no record of this part.

@@ -145,4 +145,10 @@ fn a_member_that_takes_a_checkpoint_never_gets_older_users_members_epochs_or_com
             assert_eq!(joined(theirs, own), newest);
         }
     }
+    // But the users of a cluster that it follows can go back.
+    let mut own = state(with(5, [7, 0, 0]), [4; 4], 1);
+    let control = Control::Alarm { member: 0, alarm: redo::FOLLOWS, on: true };
+    redo::encode(&mut own.control, &Record::Control { stamp: own.at, control }, Release::OLDEST);
+    let theirs = state(with(8, [9, 0, 0]), [4, 4, 3, 4], 2);
+    assert_eq!(joined(own, theirs.clone()), CheckpointState::of(&theirs));
 }

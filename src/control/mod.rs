@@ -98,8 +98,8 @@ impl ControlState {
             Control::Alarm { member, alarm, on } => {
                 self.alarms.set(*alarm, *member, *on);
             }
-            // A checkpoint can have later records, and its member may answer reads before it has them in its log. But
-            // another cluster that this one follows can have any auth revision.
+            // A checkpoint can have newer users than the records that are applied after it, and these must not bring older
+            // ones back. While this cluster follows another one, the auth revision is that of the source, and can fall.
             Control::Auth(change) if self.auth.is_after(change) && !self.alarms.follows() => {}
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
             Control::Member(member) => {
@@ -220,6 +220,9 @@ mod tests {
             state.change(record);
             assert_eq!((state.auth.revision(), state.auth.is_enabled()), (3, true));
         }
+        state.change(&Control::Alarm { member: 0, alarm: crate::redo::FOLLOWS, on: true });
+        state.change(&records[0]);
+        assert_eq!(state.auth.revision(), 2, "the source was restored");
     }
 
     #[test]

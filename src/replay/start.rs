@@ -96,7 +96,8 @@ pub struct CheckpointState {
     /// The newest epoch, and all epochs that void entries above `lanes`.
     pub epochs: Epochs,
     /// The control state. It may already include some records above the cut of lane 0. They are applied again
-    /// in their order, which leads to the same state, because control records set values (R13).
+    /// in their order, which leads to the same state, because control records set values (R13). Those with
+    /// older users are skipped.
     pub control: ControlState,
     /// The members of the cluster, if the checkpoint contains them.
     pub members: Option<Configuration>,

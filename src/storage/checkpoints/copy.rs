@@ -154,6 +154,7 @@ impl Checkpoints {
         {
             return Err(damaged("it is of another cluster".to_owned()));
         }
+        // `join` would leave out all records after one that it cannot read.
         CheckpointState::of(&manifest).map_err(|error| damaged(error.to_string()))?;
         let own = self.newest().map(|found| &*found.manifest);
         let (joined, is_theirs) = Manifest::join(own, manifest);
