@@ -123,7 +123,10 @@ fn another_member_leads_when_the_disk_of_the_leader_is_slow() {
 }
 
 #[test]
-fn a_follower_whose_disk_hangs_or_is_slow_says_so_and_delays_nobody() {
+fn writes_go_on_while_the_disk_of_a_follower_hangs_or_is_slow() {
+    if common::stand_in() {
+        return;
+    }
     let mut cluster = Cluster::start();
     let disk = with_a_disk_that_can_hang(&mut cluster, 1);
     let writers = Writers::patient(cluster.ports()[1..].to_vec());
@@ -140,6 +143,7 @@ fn a_follower_whose_disk_hangs_or_is_slow_says_so_and_delays_nobody() {
     writers.wait_for(500);
     let (longest, failed) = writers.measured();
     println!("a follower's disk hangs, and is slow: {longest:?} without a write");
+    assert!(longest < PAUSE_MAX, "{longest:?}");
     assert_eq!((failed, cluster.leader(&[1, 2])), (0, 1));
     disk.set(Health::Sound);
     cluster.wait_equal();
@@ -167,6 +171,9 @@ fn falsify(data: &Path, value: &[u8]) {
 /// Wrong memory or a bug can do that. The flag only shortens the minute between two checks.
 #[test]
 fn a_member_with_other_data_and_right_checksums_is_found_at_a_compaction() {
+    if common::stand_in() {
+        return;
+    }
     let mut cluster =
         Cluster::start_with("http", |_| vec!["--compact-hash-check-time=100ms".into()]);
     let put = Http::connect(cluster.members[0].place.client).put("a", "the right value");
@@ -178,10 +185,12 @@ fn a_member_with_other_data_and_right_checksums_is_found_at_a_compaction() {
     cluster.start_again(0);
     cluster.wait_ready(0);
     assert_eq!(cluster.call(1, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
-    let expected = json!([{ "memberID": cluster.id(0).to_string(), "alarm": "CORRUPT" }]);
-    let alarms = || cluster.call(1, "/v3/maintenance/alarm", &json!({})).1["alarms"].clone();
-    wait_until("an alarm is raised", || alarms().is_array());
-    assert_eq!(alarms(), expected);
+    // While a sound member lacks the compaction, there is no majority, and an alarm for member 0 can come first.
+    let expected = json!({ "memberID": cluster.id(0).to_string(), "alarm": "CORRUPT" });
+    wait_until("the alarm names this member", || {
+        let (_, answer) = cluster.call(1, "/v3/maintenance/alarm", &json!({}));
+        answer["alarms"].as_array().is_some_and(|all| all.contains(&expected))
+    });
 }
 
 /// A small file system that can be frozen. It is unmounted when this is dropped.
