@@ -200,6 +200,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "logged.max_by_key(",
     },
     Mutant {
+        name: "a core that begins to serve late counts entries of the next leader as installed",
+        rule: "R6",
+        file: "src/engine/epoch/steps.rs",
+        replace: "state.proposals.begin(installed.index);",
+        with: "state.proposals.begin(installed.index.max(state.proposals.committed()));",
+    },
+    Mutant {
         name: "a member without a leader shows its checkpoint and not its logs",
         rule: "R12",
         file: "src/engine/epoch/follower.rs",

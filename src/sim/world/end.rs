@@ -64,7 +64,8 @@ impl World {
                 5 if self.random.one_in(3) => self.slow_down_disks()?,
                 5 => self.hang_disks()?,
                 6 => self.lose_disk()?,
-                7..=9 => self.ask_members_alone()?,
+                7 => self.stall_new_leader()?,
+                8 | 9 => self.ask_members_alone()?,
                 10 => self.need_member_that_is_behind()?,
                 _ => self.hear_old_leader()?,
             }

@@ -197,6 +197,28 @@ impl World {
         Ok(())
     }
 
+    /// Core 0 of a new leader stands still before its other cores have heard that the epoch begins. Meanwhile, they commit
+    /// writes of the next leader.
+    pub(super) fn stall_new_leader(&mut self) -> Result<(), End> {
+        if Voters::from(&self.configuration).voters.len() < 3 {
+            return Ok(());
+        }
+        let old = self.leader().expect("there is a leader after all work");
+        self.crash(old, Crash::Kill);
+        let begins =
+            |world: &World| world.present().find(|at| world.members[*at].cores[0].engine.serves());
+        self.work_until("no member leads", |world| begins(world).is_some())?;
+        let late = begins(self).expect("just seen");
+        self.say(self.members[late].cores[0].who, format_args!("is paused"));
+        self.paused.push((late, 0));
+        let next = |world: &World| world.leaders().find(|it| *it != late);
+        self.work_until("a leader that stands still is not replaced", |world| {
+            next(world).is_some()
+        })?;
+        let next = next(self).expect("just seen");
+        (0..4).try_for_each(|_| self.write_at(next))
+    }
+
     /// Fills the disks of a voter. Writes go on, and another member leads. Then so many voters have no space, or cannot be
     /// reached, that writes need a full disk: they are refused, and accepted again when there is enough space.
     pub(super) fn fill_disks(&mut self) -> Result<(), End> {
