@@ -98,7 +98,11 @@ impl Follower {
         piece: CommittedEntries,
         fx: &mut Effects,
     ) {
+        let is_after_gap = piece.first().is_some_and(|it| it.index > self.merge.newest(lane) + 1);
         match core.role() {
+            // The other core has sent them before it began to serve the last epoch, later than this one. It sends all
+            // entries again when it follows.
+            EpochRole::Following if is_after_gap => {}
             EpochRole::Following => {
                 if lane == LaneId(0) {
                     let learned = epochs_in(&piece).try_for_each(|epoch| self.merge.learn(epoch));

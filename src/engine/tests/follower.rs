@@ -256,6 +256,10 @@ fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
     let append = RaftMessage { msg_type, from, to, term: 7, commit: 1, entries, ..<_>::default() };
     node.hear(LEADER, PeerMessage::Raft(LaneId(1), append));
     node.lead_too_late(6);
+    // Core 1 has sent later entries before it began to serve, and they arrive only now.
+    let piece = vec![crate::lane::Committed { index: 3, term: 7, data: Bytes::new() }].into();
+    let message = epoch::Message::Committed { lane: LaneId(1), piece }.into();
+    node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
     let (commits, replicated) = ([0, 1].into(), [0; 2].into());
     let frontier = Frontier { epoch: 7, at: revision, commits, replicated };
     node.hear(LEADER, PeerMessage::Frontier(frontier));
