@@ -61,6 +61,12 @@ def call(port, path, body, timeout=1):
         connection.close()
 
 
+def cpu_s(process):
+    with open(f"/proc/{process.pid}/stat") as file:
+        fields = file.read().rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 class Cluster:
     def __init__(self, name, program, **more):
         self.name, self.program, self.more = name, program, more
@@ -96,12 +102,7 @@ class Cluster:
         sys.exit(f"{self.name} has no leader:\n" + open(f"{self.name}-0.log").read()[-2000:])
 
     def cpu_s(self):
-        ticks = 0
-        for process in self.processes:
-            with open(f"/proc/{process.pid}/stat") as file:
-                fields = file.read().rsplit(")", 1)[1].split()
-            ticks += int(fields[11]) + int(fields[12])
-        return ticks / os.sysconf("SC_CLK_TCK")
+        return sum(map(cpu_s, self.processes))
 
     def load(self, loadgen, kind, ports, *flags):
         urls = ",".join(f"127.0.0.1:{port}" for port in ports)
