@@ -237,9 +237,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a member that has started follows an earlier leader than before",
         rule: "R8",
-        file: "src/engine/epoch/follower.rs",
-        replace: "map_or(self.proven.epoch, ",
-        with: "map_or(0, ",
+        file: "src/replay/proven.rs",
+        replace: "let epoch = epochs.last().map_or(0, |last| last.epoch);",
+        with: "let epoch = 0;",
     },
     Mutant {
         name: "a member that has started serves without the newest control records",
