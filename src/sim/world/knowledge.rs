@@ -24,6 +24,12 @@ impl World {
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
         }
+        // A control record takes effect only when W has reached its stamp (R13). Of a compaction, that can be seen.
+        let (compacted, watermark) = (core.engine.compacted(), core.engine.order().watermark());
+        if compacted > watermark {
+            let text = format!("has compacted below {compacted}, and its watermark is {watermark}");
+            return Err(Violation::new(format!("member {} {text}", member + 1)));
+        }
         let known = core.engine.list_version();
         for (_, message) in &core.fx.peers {
             // With an older list, its quorum may not overlap with one that has committed entries (R4).
