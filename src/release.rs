@@ -13,8 +13,9 @@ pub struct Release(u16);
 
 const V0_1: Release = Release::new(0, 1);
 const V0_2: Release = Release::new(0, 2);
-/// The next release, for tests.
 const V0_3: Release = Release::new(0, 3);
+/// The next release, for tests.
+const V0_4: Release = Release::new(0, 4);
 
 /// For each kind of format the releases that introduced some, each with the highest number that it knows.
 pub type Formats = &'static [(Release, u8)];
@@ -24,14 +25,14 @@ pub const RECORDS: Formats = &[
     (V0_1, 10),
     (V0_2, 14),
     #[cfg(any(test, feature = "sim", feature = "next-release"))]
-    (V0_3, 15),
+    (V0_4, 20),
 ];
 
 /// The tags of messages between members (`peer::codec`).
 pub const MESSAGES: Formats = &[
     (V0_2, 12),
     #[cfg(feature = "next-release")]
-    (V0_3, 13),
+    (V0_4, 13),
 ];
 
 /// The tags of the requests in these messages.
@@ -47,7 +48,7 @@ pub const ERRORS: Formats = &[(V0_2, 37)];
 pub const MANIFESTS: Formats = &[
     (V0_1, 1),
     #[cfg(any(test, feature = "sim", feature = "next-release"))]
-    (V0_3, 2),
+    (V0_4, 2),
 ];
 
 /// The formats of the file `identity` in a data directory. Before a member knows the version of its cluster, it writes the
@@ -56,16 +57,17 @@ pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3)];
 
 impl Release {
     /// The release of this program.
-    pub const OWN: Release = if cfg!(feature = "next-release") { V0_3 } else { V0_2 };
+    pub const OWN: Release = if cfg!(feature = "next-release") { V0_4 } else { V0_3 };
 
-    /// The oldest release whose members can be in a cluster with this one.
-    pub const OLDEST: Release = V0_2;
+    /// The oldest release whose members can be in a cluster with this one. Of the previews 0.1 and 0.2, only backups
+    /// are read.
+    pub const OLDEST: Release = V0_3;
 
     /// All releases whose members can be in a cluster, in their order.
     const ALL: &'static [Release] = &[
-        V0_2,
-        #[cfg(any(test, feature = "sim", feature = "next-release"))]
         V0_3,
+        #[cfg(any(test, feature = "sim", feature = "next-release"))]
+        V0_4,
     ];
 
     /// The release of the member that calls this. Only in the simulation, members of several releases are in one process.
@@ -125,11 +127,11 @@ impl Release {
 /// That of data that names no release.
 impl Default for Release {
     fn default() -> Release {
-        V0_2
+        V0_3
     }
 }
 
-/// For example `0.2`.
+/// For example `0.3`.
 impl fmt::Display for Release {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.0 >> 8, self.0 & 0xff)
@@ -170,7 +172,7 @@ mod simulated {
 
     impl Release {
         /// The next release. It has a record and a checkpoint with other fields.
-        pub(crate) const NEXT: Release = super::V0_3;
+        pub(crate) const NEXT: Release = super::V0_4;
 
         /// The release of the member whose code runs.
         pub(crate) fn own() -> Release {

@@ -53,7 +53,7 @@ fn grant(cluster: &Cluster, at: usize) {
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
-    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.2" }))
+    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.3" }))
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_cluster_changes_its_release_while_clients_write() {
     writers.wait_for(200);
     writers.measure();
     for at in 0..3 {
-        assert_eq!(versions(&cluster, at), ["0.2", "0.2"]);
+        assert_eq!(versions(&cluster, at), ["0.3", "0.3"]);
         replace(&mut cluster, at, next.clone());
         writers.wait_for(100);
     }
@@ -77,7 +77,7 @@ fn a_cluster_changes_its_release_while_clients_write() {
             (0..3).all(|at| versions(cluster, at) == wanted)
         });
     };
-    all_have(&cluster, ["0.3", "0.3"]);
+    all_have(&cluster, ["0.4", "0.4"]);
     (0..3).for_each(|at| grant(&cluster, at));
     writers.wait_for(200);
 
@@ -94,10 +94,10 @@ fn a_cluster_changes_its_release_while_clients_write() {
     cluster.wait_ready(2);
 
     let (status, answer) = downgrade(&cluster, "ENABLE");
-    assert_eq!((status, &answer["version"]), (200, &json!("0.2")), "{answer}");
+    assert_eq!((status, &answer["version"]), (200, &json!("0.3")), "{answer}");
     let (_, answer) = downgrade(&cluster, "VALIDATE");
     assert_eq!(answer["message"], "etcdserver: cluster has a downgrade job in progress");
-    all_have(&cluster, ["0.2", "0.2"]);
+    all_have(&cluster, ["0.3", "0.3"]);
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());
         writers.wait_for(100);

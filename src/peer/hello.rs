@@ -60,7 +60,7 @@ pub(super) struct Hello {
 #[allow(missing_docs, reason = "the texts say it")]
 pub enum Refusal {
     #[error(
-        "one of the two members has an older release than the version of the cluster. Start a newer release there, or let the cluster go back to the older one first: `etcdctl downgrade enable`"
+        "one of the two members has an older release than the version of the cluster. Start a newer release there, or let the cluster go back to the older one first: `etcdctl downgrade enable`. A member of 0.2 can never be in a cluster with a later release: restore a backup of its cluster, or follow it with --follow"
     )]
     Version = 1,
     #[error(
@@ -304,6 +304,8 @@ mod tests {
             let heard = answer.verdict().expect_err("refused");
             assert_eq!(heard.to_string(), refusal.to_string(), "both sides report the same");
         }
+        let preview = Hello { newest: 2, oldest: 2, ..other };
+        assert_eq!(Hello::without_id(0).check_version(&preview), Err(Refusal::Version), "0.2");
         assert_eq!(
             checked(Hello { newest: 9, oldest: 1, ..other }),
             Ok(()),

@@ -254,7 +254,7 @@ const MEMBERS: u8 = 12;
 const MARKED_MEMBERS: u8 = 13;
 /// A grant, and the same with one more number, which has no meaning.
 #[cfg(any(test, feature = "sim", feature = "next-release"))]
-const GRANTS: [u8; 2] = [3, 15];
+const GRANTS: [u8; 2] = [3, 20];
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;

@@ -117,7 +117,7 @@ fn each_record_is_one_line_for_people_without_values_and_passwords() {
             r#"auth at 4: enabled, auth revision 300, changed: user "root", user "gone" deleted, role "r""#,
             r#"range map at 4: version 2, from "" lane 0, from "m" lane 1"#,
             r#"member at 4: 7, name "m", URLs []"#,
-            "cluster version at 4: 0.2, downgrade begun",
+            "cluster version at 4: 0.3, downgrade begun",
             "no-op: epoch 4",
             "epoch: 4, earlier records above 199 are void",
         ]

@@ -1,10 +1,10 @@
 //! On a leader: changes the version of the cluster ([`ClusterVersion`]).
 //!
 //! ```text
-//! 0.2            all members are there and know 0.3     ─▶ 0.3
-//! 0.3            an operator goes back to 0.2           ─▶ 0.2 begun
-//! 0.2 begun      in effect on all cores of the leader   ─▶ 0.2 written
-//! 0.2 written    all members are of release 0.2         ─▶ 0.2
+//! 0.3            all members are there and know 0.4     ─▶ 0.4
+//! 0.4            an operator goes back to 0.3           ─▶ 0.3 begun
+//! 0.3 begun      in effect on all cores of the leader   ─▶ 0.3 written
+//! 0.3 written    all members are of release 0.3         ─▶ 0.3
 //! ```
 //!
 //! In between, each member makes a checkpoint that has no newer formats ([`checkpoint`](crate::engine::checkpoint)).
