@@ -166,7 +166,8 @@ impl Forwarding {
     /// Starts a request that waits for a leader, if it is possible now. Returns it if this member
     /// can read for it at once.
     pub fn start(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) -> Option<Request> {
-        let answers_here = core.is_open() || self.answers_alone;
+        let is_open = core.is_open();
+        let answers_here = is_open || self.answers_alone;
         let (follows, is_restored) = (core.follows(), core.is_restored());
         let waiting = core.answers.as_follower.get_mut(&id)?;
         let is_status = matches!(waiting.request, Request::Status);
@@ -183,7 +184,9 @@ impl Forwarding {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
-            (AnsweredBy::ThisConfirmed, Some(_)) => {
+            // Until this core is open, its W can be above the leader's, and a later read at another member
+            // would return older data (R7).
+            (AnsweredBy::ThisConfirmed, Some(_)) if is_open => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);
                 core.want_turn();

@@ -153,6 +153,35 @@ fn an_older_frontier_does_not_show_the_past_after_a_start() {
     assert!(serves_at(&before.log, 3, commits(&before)));
 }
 
+/// The followers have committed revision 3, but the leader's disk is late: its reads still return revision 2.
+#[test]
+fn a_linearizable_read_after_a_start_is_not_ahead_of_the_leader() {
+    let mut before = two();
+    before.put(0, "a", "1");
+    before.put(1, "x", "2");
+    log_commits(&mut before);
+    let commits = [0, 1].map(|at| before.engines[at].core.lanes[0].group.commit_index());
+    // Read-only transactions begin with `ReadIndex`.
+    for request in [Request::Range(everything()), Request::ReadIndex] {
+        let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
+        let epoch = node.engines[0].term();
+        let id = node.send(1, request);
+        let mut read_with_leader_at = |at| {
+            let (commits, replicated) = (commits.into(), [0; 2].into());
+            node.hear(LEADER, PeerMessage::Frontier(Frontier { epoch, at, commits, replicated }));
+            for (_, message) in std::mem::take(&mut node.sent) {
+                if let PeerMessage::Forward { asker, .. } = message {
+                    let answer = Ok(Answer { revision: at, reply: Reply::Done });
+                    node.hear(LEADER, PeerMessage::Answered { asker, answer });
+                }
+            }
+            node.answers.remove(&id).map(|answer| answer.expect("a read").revision)
+        };
+        assert_eq!(read_with_leader_at(Revision(2)), None);
+        assert_eq!(read_with_leader_at(Revision(3)), Some(Revision(3)));
+    }
+}
+
 /// Logs the newest commit indexes, as a member does when it ends.
 fn log_commits(node: &mut Node) {
     let mut fx = Effects::default();
