@@ -42,7 +42,7 @@ pub const REQUESTS: Formats = &[(V0_2, 24)];
 pub const REPLIES: Formats = &[(V0_2, 13)];
 
 /// The numbers of the errors in these answers.
-pub const ERRORS: Formats = &[(V0_2, 37)];
+pub const ERRORS: Formats = &[(V0_2, 37), (V0_3, 38)];
 
 /// The versions of a checkpoint's manifest.
 pub const MANIFESTS: Formats = &[

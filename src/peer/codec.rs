@@ -134,6 +134,7 @@ variants! { Refusal {
     35 TooLong,
     36 DeletesTooMuch,
     37 ReadsTooMuch,
+    38 KeepsTooMuch,
 } }
 
 variants! { MemberError {

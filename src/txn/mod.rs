@@ -47,6 +47,10 @@ pub const DELETED_KEYS_MAX: usize = if cfg!(any(test, feature = "sim")) { 10_000
 pub const REPEATED_KEYS_MAX: usize =
     if cfg!(any(test, feature = "sim")) { 10_000 } else { 1_000_000 };
 
+/// Most bytes of values that a transaction keeps with `ignore_value`, not counting the largest one: whatever could be
+/// written can be kept. They are not in the request, but they are copied into its record.
+const KEPT_BYTES_MAX: usize = 16 << 20;
+
 /// Memory for one row of an answer, besides key and value.
 pub const ROW_BYTES: usize = 128;
 
@@ -103,6 +107,9 @@ pub enum Refusal {
     /// The transaction reads the same keys too often; see [`REPEATED_KEYS_MAX`].
     #[error("too many operations in txn request")]
     ReadsTooMuch,
+    /// The values that the transaction keeps with `ignore_value` are too large for one record.
+    #[error("request is too large")]
+    KeepsTooMuch,
 }
 
 /// Whether the success branch runs, for the transaction and each nested one, in the order of execution.
@@ -264,9 +271,17 @@ fn check_operations(
     path: &[bool],
 ) -> Result<(), Refusal> {
     let mut deleted = KeySet::default();
+    let (mut kept_bytes, mut largest_bytes) = (0, 0);
     for_each_operation(txn, &mut path.iter(), &mut |request| match request {
         Request::RequestPut(put) => {
             check_put(state, put)?;
+            if put.ignore_value {
+                let bytes = state.get(&put.key).map_or(0, |row| row.value.len());
+                (kept_bytes, largest_bytes) = (kept_bytes + bytes, largest_bytes.max(bytes));
+                if kept_bytes - largest_bytes > KEPT_BYTES_MAX {
+                    return Err(Refusal::KeepsTooMuch);
+                }
+            }
             // The check for duplicates ignores a range_end of "\0", as in etcd. So a put may follow a delete of
             // its key, and then there is no value or lease to keep.
             let keeps = put.ignore_value || put.ignore_lease;

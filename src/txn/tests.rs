@@ -65,6 +65,25 @@ fn run(state: &mut Gathered, txn: &pb::TxnRequest) -> Result<Executed, Refusal> 
 }
 
 #[test]
+fn a_small_transaction_cannot_keep_values_without_bound() {
+    let (half, large) = ("v".repeat(KEPT_BYTES_MAX / 2), "v".repeat(KEPT_BYTES_MAX + 1));
+    let mut state = state(&[("a", &half), ("b", &half), ("c", &large), ("d", "v")]);
+    let keep = |key: &'static str| {
+        let put = pb::PutRequest { key: key.into(), ignore_value: true, ..Default::default() };
+        op(Request::RequestPut(put))
+    };
+    let txn = |success| pb::TxnRequest { success, ..Default::default() };
+    let nested = op(Request::RequestTxn(txn(vec![keep("c"), keep("d")])));
+    let too_much = txn(vec![put("e", "1"), keep("a"), keep("b"), nested]);
+    assert_eq!(run(&mut state, &too_much).expect_err("one byte more"), Refusal::KeepsTooMuch);
+    assert_eq!(state.writes, []);
+    let mut fits = txn(vec![keep("a"), keep("b"), keep("c")]);
+    fits.failure = too_much.success;
+    run(&mut state, &fits).expect("neither the largest value nor the other branch counts");
+    assert_eq!(state.writes.len(), 3);
+}
+
+#[test]
 fn an_absent_key_has_zero_numbers_and_no_value() {
     let state = state(&[]);
     for (result, holds_for_zero) in [
