@@ -15,6 +15,7 @@ use super::{Api, Caller, ETCD_CLUSTER_VERSION, Settings, decode, encode};
 use crate::auth::{Permit, Store};
 use crate::config::{ETCD_VERSION, VERSION};
 use crate::control::Alarms;
+use crate::redo::is_internal_alarm;
 use crate::release::{ClusterVersion, Downgrade, Release};
 use crate::request::{Answer, Reply, Request, StatusReply};
 
@@ -236,6 +237,9 @@ impl Api {
     async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
         if AlarmAction::try_from(request.action).is_err() {
             return Err(Status::fixed(Code::InvalidArgument, "unknown alarm action"));
+        }
+        if is_internal_alarm(request.alarm) {
+            return Err(Status::fixed(Code::InvalidArgument, "this alarm type is reserved"));
         }
         let answer = self.queue.ask(Permit::MEMBER, Request::Alarm(request)).await?;
         let Answer { revision, reply: Reply::Alarms(alarms) } = answer else {

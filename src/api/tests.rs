@@ -136,6 +136,20 @@ fn a_cluster_can_only_go_back_to_the_release_before_its_version() {
 }
 
 #[test]
+fn clients_can_neither_raise_nor_clear_internal_alarms() {
+    let mut world = World::new();
+    for alarm in [crate::redo::FULL_DISK, crate::redo::FOLLOWS] {
+        for action in [1, 2] {
+            let request = pb::AlarmRequest { action, member_id: 0, alarm };
+            let path = "etcdserverpb.Maintenance/Alarm";
+            let rejected = world.call::<pb::AlarmResponse>(path, &request).expect_err("reserved");
+            assert_eq!(rejected.code, Code::InvalidArgument);
+        }
+    }
+    assert_eq!(world.model.asked, []);
+}
+
+#[test]
 fn a_member_that_is_changed_must_exist() {
     let mut world = World::new();
     let mut update = |id, url: &str| {

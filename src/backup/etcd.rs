@@ -334,7 +334,10 @@ fn alarms(database: &Database<'_>) -> Result<Alarms, Error> {
     each(database, b"alarm", |entry| {
         let record =
             AlarmMember::decode(entry.key).map_err(|_| wrong("alarm", entry, "not an alarm"))?;
-        alarms.set(record.alarm, record.member_id, true);
+        // etcd stores any number, and those mean nothing there.
+        if !crate::redo::is_internal_alarm(record.alarm) {
+            alarms.set(record.alarm, record.member_id, true);
+        }
         Ok(())
     })?;
     Ok(alarms)

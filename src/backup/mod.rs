@@ -40,10 +40,8 @@ impl Backup {
             let Seen::Other(Record::Control { control, .. }) = record else { continue };
             match control {
                 // These belong to the old cluster.
-                Control::Map { .. }
-                | Control::Member(_)
-                | Control::Version(_)
-                | Control::Alarm { alarm: redo::FULL_DISK | redo::FOLLOWS, .. } => {}
+                Control::Map { .. } | Control::Member(_) | Control::Version(_) => {}
+                Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
                 // The checkpoint may have a later compaction, above its own revision.
                 Control::Compact(at) => backup.control.change(&Control::Compact(at.min(revision))),
                 control => backup.control.change(&control),

@@ -144,6 +144,12 @@ pub const FULL_DISK: i32 = i32::MIN;
 /// The kind of alarm that is raised while this cluster follows another one. It belongs to member 0.
 pub const FOLLOWS: i32 = i32::MIN + 1;
 
+/// Whether only the cluster itself raises and clears alarms of this kind. Clients and backups must not.
+#[must_use]
+pub fn is_internal_alarm(kind: i32) -> bool {
+    matches!(kind, FULL_DISK | FOLLOWS)
+}
+
 /// Changes of control state that touch no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Control {

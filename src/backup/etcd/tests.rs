@@ -41,6 +41,22 @@ fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
 }
 
 #[test]
+fn an_alarm_of_etcd_never_becomes_an_internal_one() {
+    let mut snapshot = Snapshot::open(of_etcd()).expect("sound");
+    // The writer leaves internal alarms out, so the number is changed in the file.
+    let (other, internal) = (crate::redo::FOLLOWS + 1, crate::redo::FOLLOWS);
+    snapshot.backup.control.alarms.set(other, 0, true);
+    let mut file = copied(&snapshot);
+    let alarms = |file: &[u8]| Snapshot::open(file).expect("sound").backup.control.alarms;
+    assert_eq!(alarms(&file).logged().count(), 1);
+    let [other, internal] =
+        [other, internal].map(|alarm| AlarmMember { member_id: 0, alarm }.encode_to_vec());
+    let at = file.windows(other.len()).position(|bytes| bytes == other).expect("written");
+    file[at..][..other.len()].copy_from_slice(&internal);
+    assert_eq!(alarms(&file), Alarms::default());
+}
+
+#[test]
 fn reads_a_backup_of_etcd() {
     let snapshot = Snapshot::open(of_etcd()).expect("sound");
     snapshot.check().expect("sound");
