@@ -6,7 +6,7 @@ mod common;
 use std::path::Path;
 
 use common::Http;
-use common::cluster::Cluster;
+use common::cluster::{Cluster, wait_until};
 use serde_json::json;
 
 /// The exit code if acknowledged data is missing.
@@ -161,6 +161,30 @@ fn a_member_with_data_does_not_join_a_new_cluster_of_the_others() {
     let mut http = Http::connect(cluster.members[2].place.client);
     assert_eq!(http.get("old").expect("an answer").as_deref(), Some("x"));
     assert_eq!(http.get("new").expect("an answer"), None);
+}
+
+/// No member that the absent one knows is left when it returns.
+#[test]
+fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
+    let mut cluster = Cluster::start();
+    let (away, old) = (2, [cluster.id(0), cluster.id(1)]);
+    cluster.wait_equal();
+    stop(&mut cluster, away);
+    for (replaced, id) in old.into_iter().enumerate() {
+        let new = cluster.grow(1, true);
+        for (what, id) in [("promote", new), ("remove", json!(id.to_string()))] {
+            let (path, body) = (format!("/v3/cluster/member/{what}"), json!({ "ID": id }));
+            wait_until("the membership changes", || cluster.call(3, &path, &body).0 == 200);
+        }
+        cluster.members[replaced].process.end();
+    }
+    put(&cluster, 3, "missed");
+    cluster.start_again(away);
+    cluster.wait_ready(away);
+    cluster.members[4].process.kill();
+    cluster.leader(&[away, 3]);
+    put(&cluster, away, "two of three");
+    cluster.wait_equal_among(&[away, 3]);
 }
 
 #[test]

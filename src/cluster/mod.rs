@@ -128,6 +128,13 @@ pub fn check_marks(list: &Configuration, member: u64, theirs: Marks) -> Result<(
     }
 }
 
+/// Whether `list` may be sent to `member`, which has an older one. A member without data adopts the birth of the list
+/// and then counts as part of the cluster, so it must have passed [`check_marks`].
+#[must_use]
+pub fn may_share(list: &Configuration, member: u64, theirs: Marks) -> bool {
+    (list.birth != 0 || theirs.birth == 0) && check_marks(list, member, theirs).is_ok()
+}
+
 /// Creates a member that joins an existing cluster. As in etcd, its ID also depends on the time `now_s`, in seconds
 /// since 1970. So a removed member can be replaced by a new one with the same URLs. `peer_urls` are sorted.
 #[must_use]
@@ -190,6 +197,8 @@ mod tests {
             let theirs = Marks { own, birth };
             assert_eq!(check_marks(&list, member, theirs), expected, "{member} {theirs:?}");
             assert_eq!(check_marks(&new, member, theirs), Ok(()), "a new member cannot know");
+            assert_eq!(may_share(&list, member, theirs), expected.is_ok());
+            assert_eq!(may_share(&new, member, theirs), birth == 0);
         }
     }
 }

@@ -93,6 +93,7 @@ impl Checkpoints {
         let own = Hello { to: member, ..self.own };
         let (mut connection, theirs) =
             connect(urls, &own, &self.tls, &|_| ()).map_err(io::Error::other)?;
+        theirs.verdict().map_err(io::Error::other)?;
         theirs.check_marks(&self.list).map_err(io::Error::other)?;
         connection.allow_silence(SILENCE)?;
         // A member without a checkpoint names only some lanes, but the other side expects all.

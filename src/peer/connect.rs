@@ -14,7 +14,6 @@ use cored_proto::etcdserverpb as pb;
 
 use super::events::{Event, EventQueues};
 use super::hello::{Error, Hello, Refusal};
-use super::join;
 use super::member_list::MemberList;
 use super::socket::Connection;
 use crate::cluster::Named;
@@ -169,26 +168,13 @@ impl Connector {
                         return;
                     }
                     self.tell(&error);
-                    match error {
-                        Error::Refused(Refusal::UnknownMember) => self.ask_members(),
-                        Error::Refused(Refusal::Replaced) => {
-                            self.events.give(0, Event::Replaced(self.own.to));
-                        }
-                        _ => {}
+                    if let Error::Refused(Refusal::Replaced) = error {
+                        self.events.give(0, Event::Replaced(self.own.to));
                     }
                     wait = WAIT_MAX.min(2 * wait);
                 }
             }
             next = Instant::now() + wait;
-        }
-    }
-
-    /// Called when the other member refuses this one as unknown: either it does not have the newest
-    /// configuration yet, or this member was removed. Gives its configuration to the engine, which
-    /// decides.
-    fn ask_members(&self) {
-        if let Ok(found) = join::ask(&self.addresses.urls(), &self.tls) {
-            self.events.give(0, Event::Members(self.own.to, Arc::new(found.configuration)));
         }
     }
 
@@ -206,10 +192,13 @@ impl Connector {
         while let Some(core) = missing.first().copied() {
             let own = Hello { core, ..self.own.with(&self.list.get(), self.list.version()) };
             let resolved = |found: &[_]| self.list.add_addresses(self.own.to, found);
-            let (connection, theirs) = connect(&urls, &own, &self.tls, &resolved)?;
+            let (mut connection, theirs) = connect(&urls, &own, &self.tls, &resolved)?;
             let checked = theirs.check_marks(&self.list.get());
             self.list.tell(&theirs, checked, &self.events);
+            let exchanged = self.list.exchange(&mut connection, &own, &theirs);
+            theirs.verdict()?;
             checked.map_err(Error::Refuses)?;
+            exchanged?;
             connection.prepare_for_core()?;
             self.events.give(core, Event::Connected(self.own.to, connection));
             missing.remove(&core);
@@ -219,8 +208,8 @@ impl Connector {
 }
 
 /// Connects to a member at the first of `urls` that works, and exchanges hellos. `tls` is used for
-/// `https://` URLs. The caller checks whether the other member is fit to take part. `resolved` is
-/// called with the addresses of the URLs.
+/// `https://` URLs. The caller checks whether the other member is fit to take part, and the verdict,
+/// which can be [`Refusal::UnknownMember`]. `resolved` is called with the addresses of the URLs.
 pub(super) fn connect(
     urls: &[String],
     own: &Hello,
@@ -270,7 +259,7 @@ fn greet(
         }
         connection.send_hello(own)?;
         let theirs = connection.receive_hello()?;
-        theirs.verdict().map(|()| theirs)
+        if theirs.is_unknown_member() { Ok(theirs) } else { theirs.verdict().map(|()| theirs) }
     };
     match exchange() {
         Ok(theirs) => Ok((connection, theirs)),

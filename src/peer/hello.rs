@@ -16,14 +16,15 @@
 //!     40     8  session    differs after each start of the sender
 //!     48     1  verdict    of the accepting member: 0, or the number of a `Refusal`;
 //!                          the connecting member sends 0
-//!     49     3  zero
+//!     49     3  list       version of the membership that the sender knows, at most 2^24 - 1
 //!     52     4  crc32c     over bytes 0..52 and 56..72
 //!     56     8  mark       of the sender's data directory
 //!     64     8  birth      of the sender's cluster, or 0 if the sender has no data yet
 //! ```
 //!
 //! The connecting member sends its hello first, and the accepting member answers with its own. The
-//! magic, the versions, the verdict and the checksum have the same offsets in every version.
+//! magic, the versions, the verdict and the checksum have the same offsets in every version. If the versions of the
+//! membership differ, [the newer one follows](super::member_list).
 
 use std::io;
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub(super) const HELLO_BYTES: usize = 72;
 
 /// Time limit for the exchange of hellos.
 pub(super) const HELLO_WITHIN: Duration = Duration::from_secs(2);
+
+const LIST_MAX: u64 = (1 << 24) - 1;
 
 const MAGIC: &[u8; 8] = b"coredp2p";
 
@@ -52,6 +55,7 @@ pub(super) struct Hello {
     pub to: u64,
     pub session: u64,
     pub verdict: u8,
+    pub list: u64,
     pub marks: Marks,
 }
 
@@ -64,7 +68,7 @@ pub enum Refusal {
     )]
     Version = 1,
     #[error(
-        "the two members are not of the same cluster; --initial-cluster and --initial-cluster-token must be the same on all members"
+        "the two members are not of the same cluster; --initial-cluster and --initial-cluster-token must be the same on all members, and restored members need the same backup and the same restore options"
     )]
     Cluster = 2,
     #[error(
@@ -145,6 +149,7 @@ impl Hello {
             to: 0,
             session: 0,
             verdict: 0,
+            list: 0,
             marks: Marks::default(),
         }
     }
@@ -153,13 +158,14 @@ impl Hello {
     pub(super) fn of(members: &Members, lanes: u16, session: u64) -> Hello {
         let Members { cluster_id: cluster, own_id: from, mark: own, .. } = *members;
         let marks = Marks { own, birth: members.configuration.birth };
-        Hello { lanes, cluster, from, session, marks, ..Hello::without_id(0) }
+        let list = members.configuration.version.min(LIST_MAX);
+        Hello { lanes, cluster, from, session, list, marks, ..Hello::without_id(0) }
     }
 
     /// The same hello after the list of members or the version of the cluster has changed.
     pub(super) fn with(&self, list: &Configuration, version: Release) -> Hello {
         let marks = Marks { birth: list.birth, ..self.marks };
-        Hello { marks, oldest: version.number(), ..*self }
+        Hello { marks, list: list.version.min(LIST_MAX), oldest: version.number(), ..*self }
     }
 
     pub(super) fn encode(&self) -> [u8; HELLO_BYTES] {
@@ -174,6 +180,7 @@ impl Hello {
             out[at..at + 8].copy_from_slice(&number.to_le_bytes());
         }
         out[48] = self.verdict;
+        out[49..52].copy_from_slice(&self.list.to_le_bytes()[..3]);
         out[56..64].copy_from_slice(&self.marks.own.to_le_bytes());
         out[64..72].copy_from_slice(&self.marks.birth.to_le_bytes());
         let crc = checksum(&out);
@@ -199,6 +206,7 @@ impl Hello {
             to: long(32),
             session: long(40),
             verdict: bytes[48],
+            list: long(49) & LIST_MAX,
             marks: Marks { own: long(56), birth: long(64) },
         })
     }
@@ -230,6 +238,11 @@ impl Hello {
     pub(super) fn check_version(&self, theirs: &Hello) -> Result<(), Refusal> {
         let have_one = theirs.newest >= self.oldest && self.newest >= theirs.oldest;
         if have_one { Ok(()) } else { Err(Refusal::Version) }
+    }
+
+    /// Whether the accepting member has rejected the connection only because its membership lacks the other one.
+    pub(super) fn is_unknown_member(&self) -> bool {
+        self.verdict == Refusal::UnknownMember as u8
     }
 
     /// The decision of the accepting member. A refusal is returned as an error.
@@ -265,6 +278,7 @@ mod tests {
         to: 8,
         session: 99,
         verdict: 0,
+        list: 0x01_0203,
         marks: Marks { own: 70, birth: 60 },
     };
 

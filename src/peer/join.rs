@@ -26,7 +26,7 @@ pub(super) const JOIN: u16 = u16::MAX - 1;
 const HEAD_BYTES: usize = 10;
 
 /// The maximum size of an answer. A configuration is much shorter.
-const ANSWER_BYTES_MAX: u32 = 1 << 20;
+pub(super) const ANSWER_BYTES_MAX: u32 = 1 << 20;
 
 /// A cluster, as one of its members describes it.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,6 +46,11 @@ pub struct Found {
 pub fn ask(urls: &[String], tls: &Tls) -> io::Result<Found> {
     let own = Hello::without_id(JOIN);
     let (mut connection, _) = connect(urls, &own, tls, &|_| ()).map_err(io::Error::other)?;
+    decode(&read_framed(&mut connection)?)
+}
+
+/// Reads length and checksum, and returns the bytes after them.
+pub(super) fn read_framed(connection: &mut Connection) -> io::Result<Vec<u8>> {
     let mut head = [0; 8];
     connection.read_exact(&mut head)?;
     let (len, crc) = head.split_at(4);
@@ -55,8 +60,13 @@ pub fn ask(urls: &[String], tls: &Tls) -> io::Result<Found> {
     }
     let mut answer = vec![0; number(len) as usize];
     connection.read_exact(&mut answer)?;
-    let found = if crc32c::crc32c(&answer) == number(crc) { decode(&answer) } else { None };
-    found.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    let is_intact = crc32c::crc32c(&answer) == number(crc);
+    if is_intact { Ok(answer) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+pub(super) fn write_framed(connection: &mut Connection, bytes: &[u8]) -> io::Result<()> {
+    let (len, crc) = (bytes.len() as u32, crc32c::crc32c(bytes));
+    connection.write_all(&[&len.to_le_bytes(), &crc.to_le_bytes(), bytes].concat())
 }
 
 /// Answers a process that has sent `theirs`.
@@ -70,14 +80,10 @@ pub(super) fn answer(
     let verdict = checked.err().map_or(0, |refusal| refusal as u8);
     connection.send_hello(&Hello { verdict, ..*own })?;
     checked?;
-    let found = encode(own, configuration);
-    let mut answer = (found.len() as u32).to_le_bytes().to_vec();
-    answer.extend_from_slice(&crc32c::crc32c(&found).to_le_bytes());
-    answer.extend_from_slice(&found);
-    Ok(connection.write_all(&answer)?)
+    Ok(write_framed(&mut connection, &encode(own, configuration))?)
 }
 
-fn encode(own: &Hello, configuration: &Configuration) -> Vec<u8> {
+pub(super) fn encode(own: &Hello, configuration: &Configuration) -> Vec<u8> {
     let mut out = own.cluster.to_le_bytes().to_vec();
     out.extend_from_slice(&own.lanes.to_le_bytes());
     let release = Release::from_number(own.oldest);
@@ -85,16 +91,17 @@ fn encode(own: &Hello, configuration: &Configuration) -> Vec<u8> {
     out
 }
 
-fn decode(answer: &[u8]) -> Option<Found> {
-    let (head, configuration) = answer.split_first_chunk::<HEAD_BYTES>()?;
-    let (cluster, lanes) = head.split_first_chunk::<8>()?;
+pub(super) fn decode(answer: &[u8]) -> io::Result<Found> {
+    let invalid = io::ErrorKind::InvalidData;
+    let (head, configuration) = answer.split_first_chunk::<HEAD_BYTES>().ok_or(invalid)?;
+    let [cluster @ .., low, high] = *head;
     let configuration = bytes::Bytes::copy_from_slice(configuration);
     match Reader::new(&configuration).record() {
-        Ok(Some(Seen::Other(Record::Members(configuration)))) => Some(Found {
-            cluster_id: u64::from_le_bytes(*cluster),
-            lanes: u16::from_le_bytes(lanes.try_into().ok()?),
+        Ok(Some(Seen::Other(Record::Members(configuration)))) => Ok(Found {
+            cluster_id: u64::from_le_bytes(cluster),
+            lanes: u16::from_le_bytes([low, high]),
             configuration,
         }),
-        _ => None,
+        _ => Err(invalid.into()),
     }
 }

@@ -79,11 +79,12 @@ impl Links {
         self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
     }
 
-    /// Called several times a second. Sometimes sends a ping to the other members. Core 0 does this
-    /// for all cores.
+    /// Called several times a second. Passes on a newer membership, and sometimes sends a ping to the
+    /// other members. Core 0 does this for all cores.
     pub fn tick(&mut self) {
-        let is_first = self.setup.as_ref().is_some_and(|setup| setup.core == 0);
-        if is_first && self.pinged.is_none_or(|last| last.elapsed() >= PING_EVERY) {
+        let Some(setup) = self.setup.as_ref().filter(|setup| setup.core == 0) else { return };
+        setup.list.offer_received(&setup.events);
+        if self.pinged.is_none_or(|last| last.elapsed() >= PING_EVERY) {
             self.pinged = Some(Instant::now());
             self.to.iter_mut().for_each(Outgoing::ping);
         }

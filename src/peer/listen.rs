@@ -215,9 +215,13 @@ impl Listening {
             (own, own.check(&theirs, &list))
         };
         let verdict = checked.err().map_or(0, |refusal| refusal as u8);
-        connection.send_hello(&Hello { to: theirs.from, verdict, ..own })?;
+        let own = Hello { to: theirs.from, verdict, ..own };
+        connection.send_hello(&own)?;
         self.list.tell(&theirs, checked, &self.events);
+        let has_list = theirs.core < CORES_MAX && (checked.is_ok() || own.is_unknown_member());
+        let exchanged = has_list.then(|| self.list.exchange(&mut connection, &own, &theirs));
         checked?;
+        exchanged.transpose()?;
         if theirs.core == checkpoint::CHECKPOINT {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);

@@ -1,13 +1,28 @@
 //! The newest list of members that this member knows, and their addresses, for the threads that make and accept
 //! connections.
+//!
+//! A member that was away must accept a leader that was added meanwhile, and find one that has moved. So after the
+//! hellos, the side with the newer membership sends it, also if the connection is rejected as that of an unknown member:
+//!
+//! ```text
+//! new leader    hello, version 7 ─▶              ─▶ membership 7           retries ─▶ accepted
+//! was away              unknown member, version 4 ─┘      the engine adopts it
+//! ```
+//!
+//! It is framed like the response in [`join`](super::join), and is empty if the other side must not have it.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::events::{Event, EventQueues};
 use super::hello::{Hello, Refusal};
+use super::join;
+use super::socket::Connection;
+use crate::cluster;
+use crate::engine::PeerMessage;
 use crate::redo::Configuration;
 use crate::release::Release;
 
@@ -19,6 +34,8 @@ pub(super) struct MemberList {
     version: AtomicU16,
     /// The addresses to which the URLs of other members were resolved, the newest last.
     addresses: Mutex<BTreeMap<u64, Vec<IpAddr>>>,
+    /// A membership that was received after the hellos, with its sender.
+    received: Mutex<Option<(u64, Arc<Configuration>)>>,
 }
 
 /// Most addresses that are known of a member.
@@ -61,6 +78,55 @@ impl MemberList {
 
     fn addresses(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<IpAddr>>> {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends or receives the newer membership, after the hellos of a core's connection that was accepted, or rejected as
+    /// that of an unknown member.
+    pub(super) fn exchange(
+        &self,
+        connection: &mut Connection,
+        own: &Hello,
+        theirs: &Hello,
+    ) -> io::Result<()> {
+        // A removed member exits only when another one says so, even if it has the same membership.
+        let sends = |from: &Hello, to: &Hello| {
+            from.list > to.list || from.list == to.list && from.is_unknown_member()
+        };
+        if sends(own, theirs) {
+            let list = self.get().clone();
+            let may_share = cluster::may_share(&list, theirs.from, theirs.marks);
+            let bytes = if may_share { join::encode(own, &list) } else { Vec::new() };
+            // The connection must not depend on the size of the membership.
+            let fits = bytes.len() <= join::ANSWER_BYTES_MAX as usize;
+            return join::write_framed(connection, if fits { &bytes } else { &[] });
+        }
+        if !sends(theirs, own) {
+            return Ok(());
+        }
+        let bytes = join::read_framed(connection)?;
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let list = Arc::new(join::decode(&bytes)?.configuration);
+        let checked = PeerMessage::Members(Arc::clone(&list)).check(own.lanes);
+        checked.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
+        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_older = |held: &Configuration| held.birth == list.birth && held.replaces(&list);
+        if !received.as_ref().is_some_and(|(_, held)| is_older(held)) {
+            *received = Some((theirs.from, list));
+        }
+        Ok(())
+    }
+
+    /// Gives the engine the membership that was received last. A leader ignores it, so it is repeated at each call until
+    /// the engine has it: a stale leader needs it after it has stepped down.
+    pub(super) fn offer_received(&self, events: &EventQueues) {
+        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some((from, list)) = received.take() else { return };
+        if list.replaces(&self.get()) {
+            *received = Some((from, Arc::clone(&list)));
+        }
+        events.give(0, Event::Members(from, list));
     }
 
     /// Tells the engine the release of a member, and its mark if the list does not have it. If this member leads, it logs a

@@ -294,6 +294,37 @@ fn a_member_that_joins_is_let_in_and_one_that_is_removed_is_not_looked_for() {
     });
 }
 
+/// Member 1 was away, and cannot reach member 2: that was added meanwhile, or has another address.
+#[test]
+fn a_member_that_was_away_gets_the_membership_from_one_that_connects() {
+    run(async {
+        for has_moved in [false, true] {
+            let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
+            let (_silent, old_url) = listener();
+            let old = members(1, &[&url_1, &old_url][..=usize::from(has_moved)]);
+            let mut new = members(2, &[&url_1, &url_2]);
+            new.configuration.version += 1;
+            let mut one = Side::start(&old, 1, 11, listener_1);
+            let mut two = Side::start(&new, 1, 12, listener_2);
+            let list = shown(2, [PeerMessage::Members(Arc::new(new.configuration.clone()))]);
+            // It is repeated, because a member that believes to lead ignores it.
+            for _ in 0..2 {
+                one.heard[0].clear();
+                let began = std::time::Instant::now();
+                while one.messages(0).is_empty() {
+                    assert!(began.elapsed() < Duration::from_secs(30), "no membership");
+                    runtime::sleep(Duration::from_millis(5)).await;
+                    one.links[0].tick();
+                    until([&mut one], |_| true).await;
+                }
+                assert_eq!(one.messages(0), list);
+            }
+            one.links[0].configure(&new.configuration);
+            connected(&mut one, &mut two).await;
+        }
+    });
+}
+
 /// Sends a hello to a member, and returns the connection and the verdict.
 fn greet(url: &str, hello: &Hello) -> (TcpStream, u8) {
     let mut socket = TcpStream::connect(&url["http://".len()..]).expect("it listens");

@@ -3,8 +3,8 @@
 use cored_wal::disk::memory::Crash;
 
 use super::World;
-use crate::cluster::Unfit;
-use crate::engine::{Impossible, Input};
+use crate::cluster::{Unfit, may_share};
+use crate::engine::{Impossible, Input, PeerMessage};
 use crate::sim::member::Member;
 use crate::sim::network::Packet;
 use crate::sim::nonsense::spoil;
@@ -45,6 +45,9 @@ impl World {
         if self.plan.releases && !self.know_version(from, to) {
             return;
         }
+        if self.is_unknown(from, to) {
+            return;
+        }
         if self.plan.nonsense && from == 0 && self.random.one_in(8) {
             spoil(&mut message, &mut self.random);
         }
@@ -58,6 +61,21 @@ impl World {
         let core = &mut self.members[to].cores[core];
         trace.line(core.who, format_args!("gets from member {from}: {}", Shown(&message)));
         core.inputs.push_back(Input::Peer(from, message));
+    }
+
+    /// Whether `to` rejects the connection because its membership is too old to have `from`. It gets the newer one then.
+    fn is_unknown(&mut self, from: usize, to: usize) -> bool {
+        let (sender, receiver) = (&self.members[from], &self.members[to]);
+        let is_listed = receiver.list.members.iter().any(|member| member.id == sender.id);
+        if is_listed || sender.list.version <= receiver.list.version {
+            return false;
+        }
+        if may_share(&sender.list, receiver.id, receiver.marks()) {
+            let list = PeerMessage::Members(sender.list.clone().into());
+            self.input((to, 0), Input::Peer(sender.id, list));
+        }
+        self.say(Who::Network, format_args!("{} does not know {}", to + 1, from + 1));
+        true
     }
 
     /// A member refuses another one, or is refused.
