@@ -229,6 +229,19 @@ fn a_moved_revision_counts_as_compacted() {
 }
 
 #[test]
+fn only_members_with_the_same_restored_state_are_of_the_same_cluster() {
+    let file = BackupFile::open(&of_etcd()).expect("a backup");
+    let cluster = |options: Options| {
+        let directory = temporary();
+        restore(&file, &flags(directory.path()), &options).expect("restored").cluster
+    };
+    let bump = |bump_revision| Options { bump_revision, mark_compacted: true, ..<_>::default() };
+    let all = || [Options::default(), without_auth(), bump(1), bump(2)].map(cluster);
+    assert_eq!(all(), all());
+    assert_eq!(std::collections::BTreeSet::from(all()).len(), 4);
+}
+
+#[test]
 fn nothing_that_exists_is_touched() {
     let directory = temporary();
     let file = BackupFile::open(&of_etcd()).expect("a backup");

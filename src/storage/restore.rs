@@ -9,6 +9,8 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use sha2::{Digest as _, Sha256};
+
 use super::checkpoints::{DIRECTORY, block_file, manifest_file};
 use super::data_dir::DataDirectory;
 use super::files::{DIRECTORY_MODE, FILE_MODE, sync_directory};
@@ -32,10 +34,20 @@ pub struct Beginning {
     pub compacted: Revision,
     /// Redo records of the control state.
     pub control: Vec<u8>,
-    /// The first bytes of the backup's SHA-256. The new cluster ID is derived from them. So the new cluster has a
-    /// different ID than the original one, and all members that are restored from the same backup get the same ID.
+    /// Identifies the keys: the first bytes of the backup's SHA-256. The new cluster ID is derived from it and from the
+    /// other fields. So it differs from the original one, and members that begin with different states reject each other.
     /// `None` for the ID that the flags determine.
     pub mark: Option<u64>,
+}
+
+impl Beginning {
+    /// A hash of the whole state; `None` without a mark.
+    fn hash(&self) -> Option<u64> {
+        let Beginning { at, compacted, control, mark } = self;
+        let numbers = [(*mark)?.to_le_bytes(), at.0.to_le_bytes(), compacted.0.to_le_bytes()];
+        let hash = Sha256::new().chain_update(numbers.concat()).chain_update(control).finalize();
+        Some(u64::from_be_bytes(*hash.first_chunk().expect("32 bytes")))
+    }
 }
 
 /// The IDs of the new member.
@@ -59,8 +71,8 @@ pub fn restore<E: From<Failure>>(
 ) -> Result<Restored, E> {
     let existed = config.data_dir.is_dir();
     let mut of_backup = config.clone();
-    if let Some(mark) = beginning.mark {
-        of_backup.cluster_token += &format!("\0{mark:016x}");
+    if let Some(hash) = beginning.hash() {
+        of_backup.cluster_token += &format!("\0{hash:016x}");
     }
     let mut data_dir = DataDirectory::create(&of_backup)?;
     let directory = config.data_dir.join(DIRECTORY);
