@@ -11,7 +11,8 @@ use super::read::{Note, Values};
 use super::tls::{self, Tls};
 use super::url::{self, Url};
 use super::{
-    AuthToken, Config, Error, Io, JwtOptions, Level, LogConfig, LogFormat, Retention, table, value,
+    AuthToken, Config, Error, Io, JwtOptions, Level, LogConfig, LogFormat, Retention, go, table,
+    value,
 };
 
 /// The value of `--quota-backend-bytes 0`.
@@ -248,7 +249,7 @@ fn auth_token(text: &str) -> Result<AuthToken, Error> {
             public_key: option("pub-key").map(PathBuf::from),
             private_key: option("priv-key").map(PathBuf::from),
             ttl: match option("ttl") {
-                Some(ttl) => value::duration(ttl).map_err(|_| Error::AuthToken)?,
+                Some(ttl) => go::parse_duration(ttl).map_err(|_| Error::AuthToken)?,
                 None => AUTH_TOKEN_TTL,
             },
         })),
@@ -273,12 +274,12 @@ fn bcrypt_cost(values: &Values, notes: &mut Vec<Note>) -> u32 {
 fn auto_compaction(values: &Values) -> Result<Option<Retention>, Error> {
     let text = values.text("auto-compaction-retention");
     let wrong = || Error::CompactionRetention(text.to_owned());
-    let number = value::number(text).ok().filter(|number| *number >= 0);
+    let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     match values.text("auto-compaction-mode") {
         "periodic" => {
             let period = match number {
                 Some(hours) => Duration::try_from_secs_f64(hours as f64 * 3600.0).ok(),
-                None => value::duration(text).ok(),
+                None => go::parse_duration(text).ok(),
             };
             let ms = period.and_then(|period| u64::try_from(period.as_millis()).ok());
             let ms = ms.ok_or_else(wrong)?;
@@ -329,8 +330,8 @@ fn log(values: &Values) -> Result<LogConfig, Error> {
         other => return Err(Error::LogFormat(other.to_owned())),
     };
     let mut outputs: Vec<String> = Vec::new();
-    for output in values.text("log-outputs").split(',').filter(|output| !output.is_empty()) {
-        let output = match output {
+    for output in values.list("log-outputs").iter().filter(|output| !output.is_empty()) {
+        let output = match output.as_str() {
             "default" => "stderr",
             "systemd/journal" => {
                 return Err(Error::NotYet("--log-outputs systemd/journal".to_owned()));

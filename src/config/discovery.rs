@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::check::{duration, flag};
+use super::file::ITEM_END;
 use super::read::Values;
 use super::tls::Pair;
 use super::{Error, Level, Note};
@@ -113,8 +114,9 @@ pub(super) fn read(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Disc
     if endpoints.is_empty() {
         return Ok(None);
     }
+    let endpoints = endpoints.strip_suffix(ITEM_END).unwrap_or(&endpoints);
     let endpoints: Vec<_> =
-        endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
+        endpoints.split([',', ITEM_END]).map(|endpoint| endpoint.trim().to_owned()).collect();
     if endpoints.iter().any(String::is_empty) {
         return Err(Error::DiscoveryEndpoint);
     }

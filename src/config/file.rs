@@ -1,12 +1,17 @@
-//! Reads `--config-file`, in YAML or JSON, like etcd. Its keys are the names of the flags. Some of them are in nested
-//! maps, where they have other names.
+//! Reads `--config-file`, in YAML or JSON, like etcd. Its keys are the names of the flags, in any case. Some of them are
+//! in nested maps, where they have other names. Whether a member may start without the rest is decided in `ignored`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use yaml_rust2::yaml::Hash;
-use yaml_rust2::{Yaml, YamlLoader};
+use super::flag::CLIENT_ALLOWED_CN;
+use super::ignored::{Cause, Ignored};
+use super::table::{self, Flag, Form};
+use super::value;
+use super::yaml::{self, Map, Node, Stream, Value};
 
-use super::table::{self, Form};
+/// Follows each item of a list in place of a comma, which an item may contain.
+pub(super) const ITEM_END: char = '\0';
 
 /// The nested maps of the file. Any other map is a value of the wrong type.
 const SECTIONS: &[&str] = &[
@@ -14,11 +19,31 @@ const SECTIONS: &[&str] = &[
     "peer-transport-security",
     "socket-options",
     "discovery-config",
-    // These three are inside of `discovery-config`.
-    "client",
-    "secure",
-    "auth",
+    "discovery-config.client",
+    "discovery-config.client.secure",
+    "discovery-config.client.auth",
+    // Names of Go fields. They are the only way to give etcd a revocation list in a file.
+    "clienttlsinfo",
+    "peertlsinfo",
 ];
+
+/// The keys of both TLS sections that are named like their flags.
+const TLS_KEYS: &[&str] = &[
+    "cert-file",
+    "key-file",
+    "client-cert-file",
+    "client-key-file",
+    "client-cert-auth",
+    "trusted-ca-file",
+    "auto-tls",
+];
+
+/// etcd does not read these flags from a file, or does not validate them there, so any value lets it start.
+const UNCHECKED: &[&str] =
+    &["raft-read-timeout", "raft-write-timeout", "discovery-fallback", "v2-deprecation"];
+
+/// For these flags an empty text is a value. For the others it means the default.
+const MAY_BE_EMPTY: &[&str] = &["auth-token", "initial-cluster-token"];
 
 /// Why the file cannot be used. The texts are etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,88 +86,203 @@ pub enum Error {
     },
 }
 
-/// Reads a configuration file. Returns the names of flags with their values. Keys without a value are left out.
-pub(super) fn read(path: &str) -> Result<Vec<(String, Yaml)>, Error> {
+/// What a file says.
+#[derive(Default)]
+pub(super) struct Content {
+    /// By the name of the flag.
+    pub settings: BTreeMap<&'static str, Setting>,
+    pub ignored: Vec<Ignored>,
+}
+
+/// The value of a flag.
+pub(super) struct Setting {
+    /// As on a command line, except for [`ITEM_END`]. Its format has been checked.
+    pub text: String,
+    /// The key as it was written, after its sections.
+    name: String,
+    priority: Priority,
+}
+
+/// Decides between two keys for one flag, so that a key that etcd ignores never overrides one that it reads.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Priority {
+    OldName,
+    TopLevel,
+    Section,
+}
+
+/// Reads a configuration file.
+pub(super) fn read(path: &str) -> Result<Content, Error> {
     let text = std::fs::read_to_string(Path::new(path))
         .map_err(|error| Error::Open { path: path.to_owned(), reason: error.to_string() })?;
-    let documents =
-        YamlLoader::load_from_str(&text).map_err(|error| Error::Syntax(error.to_string()))?;
-    let mut values = Vec::new();
-    match documents.into_iter().next() {
-        None | Some(Yaml::Null) => {}
-        Some(Yaml::Hash(map)) => flatten("", map, &mut values)?,
-        Some(other) => return Err(Error::NoMap(described(&other))),
+    let stream = yaml::parse(&text).map_err(Error::Syntax)?;
+    let mut content = Content::default();
+    let Some((first, later)) = stream.documents.split_first() else { return Ok(content) };
+    match &first.value {
+        Value::Null => {}
+        Value::Map(map) => content.read_section("", map, &stream)?,
+        other => return Err(Error::NoMap(described(other))),
     }
-    Ok(values)
+    later.iter().for_each(|document| content.ignore("", document, Cause::LaterDocument, None));
+    Ok(content)
 }
 
-fn flatten(section: &str, map: Hash, values: &mut Vec<(String, Yaml)>) -> Result<(), Error> {
-    for (key, value) in map {
-        // Only a text can be the name of a flag. As in etcd, unknown keys are ignored.
-        let Yaml::String(key) = key else { continue };
-        match value {
-            Yaml::Null => {}
-            Yaml::Hash(map) if SECTIONS.contains(&key.as_str()) => flatten(&key, map, values)?,
-            value if SECTIONS.contains(&key.as_str()) => {
-                let found = described(&value);
-                return Err(Error::Type { key, found, wanted: "object" });
+impl Content {
+    fn read_section(&mut self, section: &str, map: &Map, stream: &Stream) -> Result<(), Error> {
+        for (key, node) in &map.replaced {
+            self.ignore(&joined(section, key), node, Cause::ReplacedKey, None);
+        }
+        for (key, node) in &map.entries {
+            let name = joined(section, key);
+            let is_section = SECTIONS.contains(&name.to_lowercase().as_str());
+            match (&node.value, find(&section.to_lowercase(), &key.to_lowercase())) {
+                (Value::Null, _) => {}
+                (Value::Map(map), _) if is_section => self.read_section(&name, map, stream)?,
+                (other, _) if is_section => {
+                    return Err(Error::Type {
+                        key: name,
+                        found: described(other),
+                        wanted: "object",
+                    });
+                }
+                (_, Some((flag, priority))) => match text(flag, &node.value) {
+                    Ok(text) => self.set(flag, Setting { text, name, priority }),
+                    Err(_) if priority == Priority::OldName || UNCHECKED.contains(&flag.name) => {
+                        self.ignore(&name, node, Cause::InvalidKey, None);
+                    }
+                    Err(error) => return Err(error),
+                },
+                (_, None) => {
+                    self.ignore(
+                        &name,
+                        node,
+                        Cause::UnknownKey,
+                        section.is_empty().then_some(stream),
+                    );
+                }
             }
-            value => values.push((flag_name(section, &key), value)),
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, flag: &'static Flag, setting: Setting) {
+        if setting.text.is_empty() && !MAY_BE_EMPTY.contains(&flag.name) {
+            return;
+        }
+        let loser = match self.settings.get(flag.name) {
+            Some(known) if known.priority > setting.priority => Some(setting),
+            _ => self.settings.insert(flag.name, setting),
+        };
+        if let Some(Setting { name, text, .. }) = loser {
+            self.ignored.push(Ignored { name, value: text, cause: Cause::ReplacedKey });
         }
     }
-    Ok(())
+
+    /// Records every scalar in `node`. With `templates`, it skips the nodes that aliases use: `x-tls: &tls {…}` has its
+    /// effect elsewhere. But not `peer-transport-securty: &tls {…}`, which is also meant for the side that it names.
+    fn ignore(&mut self, name: &str, node: &Node, cause: Cause, templates: Option<&Stream>) {
+        let names_side = ["client", "peer"].iter().any(|side| name.to_lowercase().contains(side));
+        let is_section = names_side && matches!(node.value, Value::Map(_));
+        if !is_section && templates.is_some_and(|stream| stream.is_aliased(node)) {
+            return;
+        }
+        let value = match &node.value {
+            Value::Null => return,
+            Value::Map(map) => {
+                let replaced = map.replaced.iter().map(|(key, node)| (key, node));
+                for (key, node) in map.entries.iter().chain(replaced) {
+                    self.ignore(&joined(name, key), node, cause, templates);
+                }
+                return;
+            }
+            Value::List(items) => {
+                return items.iter().for_each(|item| self.ignore(name, item, cause, templates));
+            }
+            Value::Bool(value) => value.to_string(),
+            Value::Integer(value) => value.to_string(),
+            Value::Float(value) => value.to_string(),
+            Value::Text(value) => value.clone(),
+        };
+        self.ignored.push(Ignored { name: name.to_owned(), value, cause });
+    }
 }
 
-/// The name of the flag for `key` in this section.
-fn flag_name(section: &str, key: &str) -> String {
-    match (section, key) {
-        ("", _) => key.to_owned(),
-        ("client-transport-security", "allowed-hostname") => "client-cert-allowed-hostname".into(),
-        ("client-transport-security", _) => key.to_owned(),
-        ("peer-transport-security", "allowed-cn" | "allowed-hostname") => {
-            format!("peer-cert-{key}")
+fn joined(section: &str, key: &str) -> String {
+    if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") }
+}
+
+/// The flag for `key` in this section. Both are in lower case.
+fn find(section: &str, key: &str) -> Option<(&'static Flag, Priority)> {
+    const CLIENT: &str = "client-transport-security";
+    const PEER: &str = "peer-transport-security";
+    let name = match (section, key) {
+        // etcd reads this Go field, too. Its value is a map, which is rejected.
+        ("", "hostwhitelist") => "host-whitelist".to_owned(),
+        ("", _) => {
+            let flag = table::find(key)?;
+            let is_old = key.starts_with("experimental-");
+            return Some((flag, if is_old { Priority::OldName } else { Priority::TopLevel }));
         }
-        ("peer-transport-security", _) => format!("peer-{key}"),
+        (CLIENT, "allowed-cn") => return Some((&CLIENT_ALLOWED_CN, Priority::Section)),
+        (CLIENT, "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
+        (CLIENT, "crl-file" | "client-crl-file") | ("clienttlsinfo", "crlfile") => {
+            "client-crl-file".to_owned()
+        }
+        (CLIENT, _) if TLS_KEYS.contains(&key) => key.to_owned(),
+        (PEER, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+        ("peertlsinfo", "crlfile") => "peer-crl-file".to_owned(),
+        (PEER, _) => format!("peer-{key}"),
         ("socket-options", _) => format!("socket-{key}"),
-        ("auth", "username") => "discovery-user".into(),
-        _ => format!("discovery-{key}"),
-    }
+        ("discovery-config.client.auth", "username") => "discovery-user".to_owned(),
+        ("discovery-config.client.auth", "token") => return None,
+        _ if section.starts_with("discovery-config") => format!("discovery-{key}"),
+        _ => return None,
+    };
+    Some((table::find(&name)?, Priority::Section))
 }
 
-/// Converts a value to the text that a command line would have.
-pub(super) fn text(key: &str, form: Form, value: &Yaml) -> Result<String, Error> {
-    let wrong = |wanted| {
-        let found = described(value);
-        let found = table::find(key).map_or(&*found, |flag| flag.shown(&found)).to_owned();
-        Error::Type { key: key.to_owned(), found, wanted }
+/// Converts a value to the text that a command line would have, and checks its format.
+fn text(flag: &Flag, value: &Value) -> Result<String, Error> {
+    let key = || flag.name.to_owned();
+    let wrong = |wanted| Error::Type {
+        key: key(),
+        found: flag.shown(&described(value)).to_owned(),
+        wanted,
     };
-    match (form, value) {
-        (Form::Bool, Yaml::Boolean(flag)) => Ok(flag.to_string()),
-        (Form::Bool, _) => Err(wrong("bool")),
-        (Form::Count, Yaml::Integer(number)) if *number >= 0 => Ok(number.to_string()),
-        (Form::Count, _) => Err(wrong("uint")),
-        (Form::Number, Yaml::Integer(number)) => Ok(number.to_string()),
-        (Form::Number, _) => Err(wrong("int64")),
-        (Form::Duration, Yaml::Integer(ns)) if *ns >= 0 => Ok(format!("{ns}ns")),
-        (Form::Duration, _) => Err(wrong("time.Duration")),
-        (Form::List, Yaml::Array(items)) => {
-            let texts: Option<Vec<&str>> = items.iter().map(Yaml::as_str).collect();
-            texts.map(|texts| texts.join(",")).ok_or_else(|| wrong("[]string"))
+    let text = match (flag.form, value) {
+        (Form::Bool, Value::Bool(is_on)) => is_on.to_string(),
+        (Form::Bool, _) => return Err(wrong("bool")),
+        (Form::Count, Value::Integer(number @ 0..)) => number.to_string(),
+        (Form::Count, _) => return Err(wrong("uint")),
+        (Form::Number, Value::Integer(number)) => number.to_string(),
+        (Form::Number, _) => return Err(wrong("int64")),
+        (Form::Duration, Value::Integer(ns)) => format!("{ns}ns"),
+        (Form::Duration, _) => return Err(wrong("time.Duration")),
+        (Form::List, Value::List(items)) => {
+            let item = |item: &Node| match &item.value {
+                Value::Text(text) => Ok(format!("{text}{ITEM_END}")),
+                Value::Null => Ok(ITEM_END.to_string()),
+                _ => Err(wrong("[]string")),
+            };
+            items.iter().map(item).collect::<Result<_, _>>()?
         }
-        (Form::List, _) => Err(wrong("[]string")),
-        (_, Yaml::String(text)) => Ok(text.clone()),
-        _ => Err(wrong("string")),
-    }
+        (Form::List, _) => return Err(wrong("[]string")),
+        (_, Value::Text(text)) if text.is_empty() => return Ok(String::new()),
+        (_, Value::Text(text)) => text.clone(),
+        _ => return Err(wrong("string")),
+    };
+    value::check(flag.form, &text).map_err(|reason| Error::Value { key: key(), reason })?;
+    Ok(text)
 }
 
 /// The type of a value, with the text of Go's JSON errors.
-fn described(value: &Yaml) -> String {
+fn described(value: &Value) -> String {
     match value {
-        Yaml::String(_) => "string".to_owned(),
-        Yaml::Boolean(_) => "bool".to_owned(),
-        Yaml::Array(_) => "array".to_owned(),
-        Yaml::Integer(number) => format!("number {number}"),
-        Yaml::Real(number) => format!("number {number}"),
-        _ => "object".to_owned(),
+        Value::Text(_) => "string".to_owned(),
+        Value::Bool(_) => "bool".to_owned(),
+        Value::List(_) => "array".to_owned(),
+        Value::Integer(number) => format!("number {number}"),
+        Value::Float(number) => format!("number {number}"),
+        Value::Null | Value::Map(_) => "object".to_owned(),
     }
 }

@@ -108,6 +108,10 @@ pub(super) const FOLLOW_READS: Flag = Flag {
     )
 };
 
+/// `allowed-cn` in `client-transport-security`. etcd has no flag for this key of the configuration file, so it is not in
+/// the table.
+pub(super) const CLIENT_ALLOWED_CN: Flag = etcd("", "client-cert-allowed-cn", "", Form::List, "");
+
 pub(super) const fn own(
     name: &'static str,
     default: &'static str,

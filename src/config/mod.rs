@@ -1,6 +1,7 @@
 //! The configuration of a member. One [table](table::FLAGS) has all flags, with etcd's names and defaults. The
 //! command line has priority over `CORED_…` variables, these over `ETCD_…` variables, and these over the default.
-//! With `--config-file` all other flags and variables are ignored.
+//! With `--config-file` all other flags and variables are ignored. Whatever is ignored must not leave the member less
+//! protected: see `ignored`.
 
 mod check;
 pub mod discovery;
@@ -9,11 +10,13 @@ mod file;
 mod flag;
 pub mod go;
 mod help;
+mod ignored;
 mod read;
 pub mod table;
 pub mod tls;
 mod url;
 mod value;
+mod yaml;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -344,6 +347,17 @@ pub enum Error {
     /// The configuration file cannot be used.
     #[error(transparent)]
     File(#[from] file::Error),
+    /// A setting has no effect, and the member could be less protected without it.
+    #[error(
+        "{name} would be ignored ({reason}), which could leave this member with less protection than intended: \
+         correct or remove it"
+    )]
+    Ignored {
+        /// The flag, variable or key.
+        name: String,
+        /// Why it has no effect.
+        reason: &'static str,
+    },
     /// A feature of etcd that this release does not have.
     #[error("{0}: not in this release")]
     NotYet(String),

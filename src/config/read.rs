@@ -7,9 +7,14 @@ use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
+use super::flag::CLIENT_ALLOWED_CN;
 use super::help::{USAGE, help};
+use super::ignored::{self, Cause, Ignored};
 use super::table::{self, FLAGS, Flag, Form, Support};
 use super::{Config, Error, Level, check, file, value, version_text};
+
+/// Variables that set no flag. Container images of etcd set the first one. The other one is for `dns`.
+const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER"];
 
 /// A message for the log, which is not set up yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +65,18 @@ impl Values {
         &self.0[flag].0
     }
 
+    /// The items of a list. Empty ones count only in a file, where they were written as items.
+    pub(super) fn list(&self, flag: &str) -> Vec<String> {
+        match &self.0[flag] {
+            (text, Source::File) => {
+                text.split_terminator(file::ITEM_END).map(str::to_owned).collect()
+            }
+            (text, _) => {
+                text.split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
+            }
+        }
+    }
+
     /// Whether the value is not just the default.
     pub(super) fn is_set(&self, flag: &str) -> bool {
         self.0[flag].1 != Source::Default
@@ -93,21 +110,24 @@ pub fn read(
         path => Some(path.to_owned()),
     };
     let mut notes = Vec::new();
-    match path {
+    let ignored = match path {
         Some(path) => {
+            let mut ignored = next_to_file(&values, environment);
             values = defaults();
-            configuration_file(path, &mut values, &mut notes)?;
+            ignored.extend(configuration_file(path, &mut values, &mut notes)?);
+            ignored
         }
         None => variables(environment, &mut values, &mut notes)?,
-    }
+    };
     support(&values, &mut notes)?;
     let config = check::config(&values, cpus, &mut notes)?;
+    ignored::check(ignored, &config, &mut notes)?;
     Ok((config, notes))
 }
 
 fn defaults() -> Values {
     let default = |flag: &Flag| (flag.name, (flag.default.to_owned(), Source::Default));
-    Values(FLAGS.iter().map(default).collect())
+    Values(FLAGS.iter().chain([&CLIENT_ALLOWED_CN]).map(default).collect())
 }
 
 /// Refuses flags that are not in this release, and adds notes for those that have no effect. Flags with their default
@@ -132,28 +152,27 @@ fn support(values: &Values, notes: &mut Vec<Note>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Reads the values of a configuration file.
+/// The flags and variables that a configuration file replaces.
+fn next_to_file(values: &Values, environment: BTreeMap<String, String>) -> Vec<Ignored> {
+    let flags = FLAGS.iter().filter(|flag| flag.name != "config-file" && values.is_set(flag.name));
+    let flags = flags.map(|flag| (format!("--{}", flag.name), values.text(flag.name).to_owned()));
+    let variables = environment.into_iter().filter(|(name, value)| {
+        let is_ours = name.starts_with("ETCD_") || name.starts_with("CORED_");
+        let is_used = name.ends_with("_CONFIG_FILE") || NOT_FLAGS.contains(&name.as_str());
+        is_ours && !is_used && !value.is_empty()
+    });
+    let ignored = |(name, value)| Ignored { name, value, cause: Cause::NextToFile };
+    flags.chain(variables).map(ignored).collect()
+}
+
+/// Reads the values of a configuration file. Returns what it has besides.
 fn configuration_file(
     path: String,
     values: &mut Values,
     notes: &mut Vec<Note>,
-) -> Result<(), Error> {
-    for (key, found) in file::read(&path)? {
-        let Some(flag) = table::find(&key) else {
-            notes.push(Note {
-                level: Level::Warn,
-                text: "unknown key in the configuration file",
-                key: "key",
-                value: key,
-            });
-            continue;
-        };
-        let text = file::text(&key, flag.form, &found)?;
-        if !text.is_empty() {
-            value::check(flag.form, &text).map_err(|reason| file::Error::Value { key, reason })?;
-            values.0.insert(flag.name, (text, Source::File));
-        }
-    }
+) -> Result<Vec<Ignored>, Error> {
+    let file::Content { settings, ignored } = file::read(&path)?;
+    values.0.extend(settings.into_iter().map(|(flag, it)| (flag, (it.text, Source::File))));
     notes.push(Note {
         level: Level::Info,
         text: "loaded server configuration, other configuration command line flags and environment \
@@ -161,7 +180,7 @@ fn configuration_file(
         key: "path",
         value: path,
     });
-    Ok(())
+    Ok(ignored)
 }
 
 fn command_line(
@@ -287,47 +306,38 @@ fn usage(line: &str) -> Stop {
     Stop::Usage(format!("{line}\n{USAGE}"))
 }
 
-/// Reads the environment variables. They are sorted, so `CORED_…` is read first and has priority over `ETCD_…`.
+/// Reads the environment variables, and returns those without effect. They are sorted, so `CORED_…` is read first and has
+/// priority over `ETCD_…`.
 fn variables(
     environment: BTreeMap<String, String>,
     values: &mut Values,
     notes: &mut Vec<Note>,
-) -> Result<(), Error> {
+) -> Result<Vec<Ignored>, Error> {
+    let mut ignored = Vec::new();
     for (variable, value) in environment {
         let Some((prefix @ ("CORED" | "ETCD"), name)) = variable.split_once('_') else { continue };
         let flag = table::find(&name.to_lowercase().replace('_', "-"));
         let flag = flag.filter(|flag| prefix == "CORED" || flag.support != Support::Own);
-        let mut note = |level, text, key, value| notes.push(Note { level, text, key, value });
         match flag {
-            // Container images of etcd set the first one. The other one is for `dns`.
-            None if ["ETCD_VERSION", "CORED_NAMESERVER"].contains(&variable.as_str()) => {}
-            // Without its value: images of etcd have variables for passwords.
-            None => note(
-                Level::Warn,
-                "unrecognized environment variable",
-                "environment-variable",
-                variable,
-            ),
+            None if NOT_FLAGS.contains(&variable.as_str()) => {}
+            None => ignored.push(Ignored { name: variable, value, cause: Cause::UnknownVariable }),
             Some(_) if value.is_empty() => {}
-            Some(flag) if values.is_given(flag.name) => note(
-                Level::Warn,
-                "environment variable is shadowed by a flag or another variable",
-                "environment-variable",
-                variable,
-            ),
+            Some(flag) if values.is_given(flag.name) => {
+                ignored.push(Ignored { name: variable, value, cause: Cause::ShadowedVariable });
+            }
             Some(flag) => {
                 if let Err(reason) = value::check(flag.form, &value) {
                     return Err(Error::Variable { variable, value, reason });
                 }
-                note(
-                    Level::Info,
-                    "recognized and used environment variable",
-                    "variable",
-                    format!("{variable}={}", flag.shown(&value)),
-                );
+                notes.push(Note {
+                    level: Level::Info,
+                    text: "recognized and used environment variable",
+                    key: "variable",
+                    value: format!("{variable}={}", flag.shown(&value)),
+                });
                 values.0.insert(flag.name, (value, Source::Environment));
             }
         }
     }
-    Ok(())
+    Ok(ignored)
 }

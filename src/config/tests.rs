@@ -7,6 +7,7 @@ use super::*;
 mod docs;
 mod etcd;
 mod file;
+mod ignored;
 mod tls;
 
 fn with(arguments: &[&str], environment: &[(&str, &str)]) -> Result<(Config, Vec<Note>), Stop> {
@@ -285,8 +286,22 @@ fn durations_are_read_as_go_reads_them() {
     assert_eq!(spin("1.5s"), Ok(Duration::from_millis(1500)));
     assert_eq!(spin("100us"), Ok(Duration::from_micros(100)));
     assert_eq!(spin("0"), Ok(Duration::ZERO));
-    for wrong in ["", "1", "s", "1x", "-1s", "1s2", "99999999999h", "."] {
+    assert_eq!(spin("-1s"), Ok(Duration::ZERO));
+    for wrong in ["", "1", "s", "1x", "--1s", "1s2", "99999999999h", "."] {
         assert!(spin(wrong).is_err(), "{wrong:?}");
+    }
+}
+
+#[test]
+fn integers_are_read_as_go_reads_them() {
+    let ops = |text: &str| with(&["--max-txn-ops", text], &[]).map(|(it, _)| it.max_txn_ops);
+    for (text, number) in
+        [("0", 0), ("0x1F", 31), ("0o17", 15), ("017", 15), ("0b11", 3), ("1_000", 1000)]
+    {
+        assert_eq!(ops(text), Ok(number), "{text}");
+    }
+    for wrong in ["", "0x", "08", "_1", "1_", "1__0", "0x+1", "1e3"] {
+        assert!(ops(wrong).is_err(), "{wrong:?}");
     }
 }
 

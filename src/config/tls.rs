@@ -83,7 +83,7 @@ pub struct Pair {
 pub enum Allowed {
     /// All.
     All,
-    /// Those with one of these common names: `--peer-cert-allowed-cn`.
+    /// Those with one of these common names: `--peer-cert-allowed-cn`, or `allowed-cn` in the configuration file.
     CommonNames(Vec<String>),
     /// Those that are valid for one of these hosts: `--client-cert-allowed-hostname`.
     Hostnames(Vec<String>),
@@ -167,7 +167,7 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
         let (min, max) = (values.text(min).to_owned(), values.text(max).to_owned());
         return Err(Error::Versions { min, max });
     }
-    let cipher_suites = list(values.text("cipher-suites"));
+    let cipher_suites = values.list("cipher-suites");
     if min == Version::Tls13 && !cipher_suites.is_empty() {
         return Err(Error::SuitesOf13);
     }
@@ -198,14 +198,9 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
 }
 
 fn allowed(values: &Values, is_peer: bool) -> Result<Allowed, Error> {
-    if !is_peer {
-        return Ok(match list(values.text("client-cert-allowed-hostname")) {
-            hosts if hosts.is_empty() => Allowed::All,
-            hosts => Allowed::Hostnames(hosts),
-        });
-    }
-    let common = list(values.text("peer-cert-allowed-cn"));
-    let hosts = list(values.text("peer-cert-allowed-hostname"));
+    let side = if is_peer { "peer" } else { "client" };
+    let common = values.list(&format!("{side}-cert-allowed-cn"));
+    let hosts = values.list(&format!("{side}-cert-allowed-hostname"));
     match (common.is_empty(), hosts.is_empty()) {
         (true, true) => Ok(Allowed::All),
         (false, true) => Ok(Allowed::CommonNames(common)),
@@ -226,10 +221,6 @@ fn version(text: &str, default: Version) -> Result<Version, Error> {
         "TLS1.3" => Ok(Version::Tls13),
         other => Err(Error::Version(other.to_owned())),
     }
-}
-
-fn list(text: &str) -> Vec<String> {
-    text.split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
 /// The cipher suites that Go knows.

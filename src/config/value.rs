@@ -38,11 +38,18 @@ pub(super) fn boolean(text: &str) -> Result<bool, String> {
     go::parse_bool(text).map_err(|_| PARSE_ERROR.to_owned())
 }
 
+/// As Go's `ParseUint` with base 0: `0x1f`, `0o17` and `017`, `0b11`, `1_000`.
 pub(super) fn count(text: &str) -> Result<u64, String> {
-    let digits = text.strip_prefix('+').unwrap_or(text);
-    let parsed = match digits.strip_prefix("0x").or(digits.strip_prefix("0X")) {
-        Some(hex) => u64::from_str_radix(hex, 16),
-        None => digits.parse(),
+    let text = text.strip_prefix('+').unwrap_or(text).to_lowercase();
+    if text.split('_').any(str::is_empty) || text.contains('+') {
+        return Err(PARSE_ERROR.to_owned());
+    }
+    let text = text.replace('_', "");
+    let parsed = match text.split_at_checked(2) {
+        Some(("0x", digits)) => u64::from_str_radix(digits, 16),
+        Some(("0o", digits)) => u64::from_str_radix(digits, 8),
+        Some(("0b", digits)) => u64::from_str_radix(digits, 2),
+        _ => u64::from_str_radix(&text, if text.starts_with('0') { 8 } else { 10 }),
     };
     parsed.map_err(|error| match error.kind() {
         std::num::IntErrorKind::PosOverflow => OUT_OF_RANGE.to_owned(),
@@ -62,7 +69,11 @@ pub(super) fn number(text: &str) -> Result<i64, String> {
     i64::try_from(size).map_err(|_| OUT_OF_RANGE.to_owned())
 }
 
-/// Go also accepts negative durations, which are invalid for all flags.
+/// A negative duration is returned as zero: etcd treats both as off, or as the default.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    go::parse_duration(text).map_err(|_| PARSE_ERROR.to_owned())
+    let parsed = match text.strip_prefix('-') {
+        Some(size) => go::parse_duration(size).map(|_| Duration::ZERO),
+        None => go::parse_duration(text),
+    };
+    parsed.map_err(|_| PARSE_ERROR.to_owned())
 }

@@ -5,7 +5,7 @@ use crate::config::discovery::{Discovery, User};
 use crate::config::tls::Allowed;
 
 /// Reads a configuration file with this content. The arguments and a variable are given as well.
-fn file(content: &str, arguments: &[&str]) -> Result<(Config, Vec<Note>), Stop> {
+pub fn file(content: &str, arguments: &[&str]) -> Result<(Config, Vec<Note>), Stop> {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("etcd.yml");
     std::fs::write(&path, content).expect("written");
@@ -92,7 +92,7 @@ peer-transport-security:
 fn unknown_keys_only_warn() {
     let (_, notes) = file("name: a\nproxy: 'off'\n", &[]).expect("valid");
     let warned = notes.iter().filter(|note| note.level == Level::Warn);
-    assert_eq!(warned.map(|note| note.value.as_str()).collect::<Vec<_>>(), ["proxy"]);
+    assert_eq!(warned.map(|note| note.value.as_str()).collect::<Vec<_>>(), ["ETCD_NAME", "proxy"]);
 }
 
 #[test]
@@ -121,4 +121,99 @@ fn wrong_values_are_refused_in_etcds_words() {
         refused("election-timeout: 100"),
         "--election-timeout[100ms] should be at least as 5 times as --heartbeat-interval[100ms]"
     );
+}
+
+fn valid(content: &str) -> Config {
+    file(content, &[]).unwrap_or_else(|stop| panic!("{content:?} gave {stop:?}")).0
+}
+
+#[test]
+fn merge_keys_have_the_precedence_of_gos_yaml() {
+    let anchors = "a: &a {name: a}\nb: &b {name: b, max-txn-ops: 2}\nc: &c {<<: *b, name: c}\n";
+    for (content, name, ops) in [
+        ("<<: *b", "b", 2),
+        ("<<: *b\nname: own", "own", 2),
+        ("name: own\n<<: *b", "b", 2),
+        ("<<: [*a, *b]", "a", 2),
+        ("<<: *b\n<<: *a", "a", 2),
+        ("<<: *c", "c", 2),
+        ("<<: {name: inline}", "inline", 128),
+        ("!!merge '<<': *a", "a", 128),
+        ("'<<': *a", "default", 128),
+        ("x: &k name\n*k : *k", "name", 128),
+    ] {
+        let config = valid(&format!("{anchors}{content}"));
+        assert_eq!((config.name.as_str(), config.max_txn_ops), (name, ops), "{content}");
+    }
+    for content in ["<<: x", "<<:", "<<: [[{}]]"] {
+        assert!(refused(content).ends_with("sequence of maps as the value"), "{content}");
+    }
+}
+
+#[test]
+fn aliases_and_nesting_are_bounded() {
+    let level = |n: usize| format!("a{}: &a{0} [{}]\n", n + 1, format!("*a{n},").repeat(9));
+    let laughs = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
+    assert!(refused(&laughs).ends_with("excessive aliasing"));
+    assert!(refused("a: &a [*a]").ends_with("contains itself"));
+    let level = |n: usize| format!("a{}: &a{0} [*a{n}]\n", n + 1);
+    let chain = format!("a0: &a0 x\n{}", (0..100).map(level).collect::<String>());
+    for content in [chain, format!("a:\n  {}x", "- ".repeat(100_000))] {
+        assert!(refused(&content).ends_with("exceeded max depth of 64"));
+    }
+}
+
+#[test]
+fn scalars_have_the_types_of_yaml_1_1() {
+    for (text, is_on) in
+        [("yes", true), ("On", true), ("Y", true), ("!!bool 'true'", true), ("NO", false)]
+    {
+        assert_eq!(valid(&format!("enable-pprof: {text}")).profiles, is_on, "{text}");
+    }
+    for (text, bytes) in [
+        ("8.589934592e+09", 8 << 30),
+        ("8_589_934_592", 8 << 30),
+        ("0x200000000", 8 << 30),
+        ("0100", 64),
+        ("1e3", 1000),
+        ("-1.0", -1),
+        ("!!int '7'", 7),
+    ] {
+        assert_eq!(valid(&format!("quota-backend-bytes: {text}")).quota_bytes, bytes, "{text}");
+    }
+    for (text, name) in
+        [("!!str 7", "7"), ("!mine yes", "yes"), ("!!binary YQ==", "a"), ("1.2.3", "1.2.3")]
+    {
+        assert_eq!(valid(&format!("name: {text}")).name, name, "{text}");
+    }
+    assert!(refused("enable-pprof: 'yes'").ends_with("of type bool"));
+    assert!(refused("enable-pprof: !!bool 7").ends_with("as a !!bool"));
+}
+
+#[test]
+fn keys_are_matched_and_overridden_as_in_etcd() {
+    for content in [
+        "NAME: a",
+        "\u{feff}name: a",
+        "name: b\nname: a",
+        "name: a\nName: b",
+        "name: a\n---\nname: b",
+    ] {
+        assert_eq!(valid(content).name, "a", "{content}");
+    }
+    let content = "\
+Client-Transport-Security: {Client-Cert-Auth: true, allowed-cn: ['Acme, Inc.']}
+client-cert-auth: false
+ClientTLSInfo: {CRLFile: revoked}
+auth-token: ''
+watch-progress-notify-interval: 7000000000
+experimental-watch-progress-notify-interval: 1000000000
+experimental-corrupt-check-time: 10m
+";
+    let config = valid(content);
+    assert!(config.client_tls.client_cert_auth);
+    assert_eq!(config.client_tls.allowed, Allowed::CommonNames(vec!["Acme, Inc.".to_owned()]));
+    assert_eq!(config.client_tls.crl_file, Some("revoked".into()));
+    assert_eq!(config.auth_token, AuthToken::None);
+    assert_eq!(config.watch_progress_interval, Duration::from_secs(7));
 }

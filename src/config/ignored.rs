@@ -1,0 +1,168 @@
+//! Decides whether a member may start although a part of its configuration has no effect.
+//!
+//! etcd skips unknown keys and variables, all but the first YAML document, the first of two equal keys, and all flags
+//! next to `--config-file`. Real configurations are full of such leftovers, so cored starts, too, and warns. The exception
+//! is a setting that asks for a protection which the member would not have:
+//!
+//! ```text
+//! enable-v2: true                                  warning
+//! client-cert-auht: true                           error
+//! client-cert-auht: true, and a trusted-ca-file    warning: clients need a certificate anyway
+//! enable-auth: true                                error: it is about security, and its meaning is unknown
+//! ```
+
+use super::tls::{Allowed, Tls, Version};
+use super::{Config, Error, Level, Note, Url, table};
+
+/// A setting that has no effect.
+#[derive(Clone, Debug)]
+pub(super) struct Ignored {
+    /// As it was written: a flag, a variable, or a key after its sections and dots.
+    pub name: String,
+    /// Never logged: it may be a password.
+    pub value: String,
+    pub cause: Cause,
+}
+
+/// Why a setting has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    UnknownKey,
+    InvalidKey,
+    ReplacedKey,
+    LaterDocument,
+    UnknownVariable,
+    ShadowedVariable,
+    NextToFile,
+}
+
+impl Cause {
+    /// The message for the log, and the name of its field.
+    fn message(self) -> (&'static str, &'static str) {
+        match self {
+            Cause::UnknownKey => ("unknown key in the configuration file", "key"),
+            Cause::InvalidKey => ("key that etcd does not read has an invalid value", "key"),
+            Cause::ReplacedKey => ("key is overridden elsewhere in the configuration file", "key"),
+            Cause::LaterDocument => ("only the first YAML document is used", "key"),
+            Cause::UnknownVariable => ("unrecognized environment variable", "environment-variable"),
+            Cause::ShadowedVariable => (
+                "environment variable is shadowed by a flag or another variable",
+                "environment-variable",
+            ),
+            Cause::NextToFile => ("flags and variables are ignored with --config-file", "name"),
+        }
+    }
+}
+
+/// An unknown key that contains one of these is about security. Not so a variable: images and scripts keep their own
+/// under `ETCD_`.
+const SECURITY_WORDS: &[&str] = &["secur", "tls", "ssl", "cert", "auth", "trust", "allowed"];
+
+/// Names about security that restrict nobody. Without its certificate, an `https` URL fails by itself.
+const UNRESTRICTING: &[&str] = &["certfile", "keyfile", "autotls", "sanverification"];
+
+/// Adds a warning for each setting.
+///
+/// # Errors
+/// [`Error::Ignored`] for the first setting without which `config` may be less protected.
+pub(super) fn check(
+    settings: Vec<Ignored>,
+    config: &Config,
+    notes: &mut Vec<Note>,
+) -> Result<(), Error> {
+    for setting in settings {
+        let (text, key) = setting.cause.message();
+        if setting.is_needed_by(config) {
+            return Err(Error::Ignored { name: setting.name, reason: text });
+        }
+        // The items of a list have one name.
+        let note = Note { level: Level::Warn, text, key, value: setting.name };
+        if notes.last() != Some(&note) {
+            notes.push(note);
+        }
+    }
+    Ok(())
+}
+
+impl Ignored {
+    /// Whether this asks for a protection that `config` lacks, or for one that is unknown.
+    fn is_needed_by(&self, config: &Config) -> bool {
+        let key = self.name.rsplit('.').next().unwrap_or_default();
+        let (path, name) = (letters(&self.name), letters(key));
+        let is = |names: &[&str]| names.iter().any(|known| resembles(&name, known));
+        let value = self.value.trim().to_lowercase();
+        if ["false", "f", "0", "no", "off"].contains(&value.as_str()) {
+            return is(&["grpcgateway"]);
+        }
+        if value.is_empty() {
+            return false;
+        }
+        let is_key =
+            matches!(self.cause, Cause::UnknownKey | Cause::ReplacedKey | Cause::LaterDocument);
+        let is_unknown_key = is_key && table::find(&key.to_lowercase()).is_none();
+        let has_tls = |urls: &[Url]| urls.iter().any(Url::is_secure);
+        let client_urls = [
+            &config.listen_client_urls,
+            &config.listen_client_http_urls,
+            &config.listen_metrics_urls,
+        ];
+        let clients = client_urls.iter().any(|urls| has_tls(urls)).then_some(&config.client_tls);
+        let peers = has_tls(&config.listen_peer_urls).then_some(&config.peer_tls);
+        // The TLS settings that the name refers to, if a listener uses them.
+        let sides = match (path.contains("peer"), path.contains("client")) {
+            (true, _) => [None, peers],
+            (false, false) if is_unknown_key || key != self.name => [clients, peers],
+            (false, _) => [clients, None],
+        };
+        let side_is = |test: fn(&Tls) -> bool| sides.into_iter().flatten().any(test);
+        let any_is = |test: fn(&Tls) -> bool| [clients, peers].into_iter().flatten().any(test);
+        let asks_for_tls = value.contains("https:") || value.contains("unixs:");
+        if is(&["clientcertauth", "certauth", "clientauth"]) {
+            side_is(|tls| !tls.demands_certificate())
+        } else if is(&["trustedcafile", "trustedca", "cafile"]) {
+            side_is(|tls| tls.trusted_ca_file.is_none())
+        } else if is(&["crl"]) {
+            side_is(|tls| tls.crl_file.is_none())
+        } else if is(&["allowedcn", "allowedhostname"]) {
+            side_is(|tls| tls.allowed == Allowed::All)
+        } else if is(&["ciphersuites", "cipher"]) {
+            any_is(|tls| tls.cipher_suites.is_empty() && tls.min < Version::Tls13)
+        } else if is(&["minversion", "tlsmin", "mintls"]) {
+            value.ends_with('3') && any_is(|tls| tls.min < Version::Tls13)
+        } else if is(&["hostwhitelist"]) {
+            value != "*" && config.host_whitelist.is_empty()
+        } else if name.ends_with("cors") {
+            value != "*" && config.cors.is_empty()
+        } else if is(&["listenclienturls"]) {
+            asks_for_tls && !has_tls(&config.listen_client_urls)
+        } else if is(&["listenpeerurls"]) {
+            asks_for_tls && peers.is_none()
+        } else {
+            let is_about_security = SECURITY_WORDS.iter().any(|word| path.contains(word));
+            is_unknown_key && is_about_security && !is(UNRESTRICTING)
+        }
+    }
+}
+
+/// The letters of a name in lower case, so that `clientCertAuth` and `CLIENT_CERT_AUTH` are equal.
+fn letters(name: &str) -> String {
+    name.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect()
+}
+
+/// Whether `name` contains `known`, with one typo if that has 8 letters, or two if it has 12. This is the edit distance
+/// to the best substring (Sellers, 1980).
+fn resembles(name: &str, known: &str) -> bool {
+    let typos_max = (known.len().saturating_sub(4) / 4).min(2);
+    // For each position in `name`: the edits for the letters of `known` so far, if the match ends there.
+    let mut edits = vec![0; name.len() + 1];
+    for wanted in known.bytes() {
+        let mut diagonal = edits[0];
+        edits[0] += 1;
+        for (at, letter) in name.bytes().enumerate() {
+            let substituted = diagonal + usize::from(letter != wanted);
+            diagonal = edits[at + 1];
+            edits[at + 1] = substituted.min(diagonal + 1).min(edits[at] + 1);
+        }
+    }
+    edits.iter().any(|edits| *edits <= typos_max)
+}
