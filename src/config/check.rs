@@ -120,6 +120,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         listen_peer_urls,
         names_peer_urls: values.is_set("listen-peer-urls"),
         advertise_peer_urls,
+        reuse_port: flag(values, "socket-reuse-port"),
         client_tls,
         peer_tls,
         cors: all_or(values.text("cors")),

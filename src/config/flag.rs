@@ -1,4 +1,6 @@
-//! What the [table](super::table) says of each flag.
+//! What the [table](super::table) says of each flag, and how a flag is found by its name.
+
+use super::table::FLAGS;
 
 /// Flags whose values are in no page, log line or error.
 pub const SECRETS: &[&str] =
@@ -119,4 +121,33 @@ pub(super) const fn own(
     help: &'static str,
 ) -> Flag {
     Flag { name, default, form, support: Support::Own, section: CORES, help }
+}
+
+/// Flags that had the prefix `experimental-` in etcd 3.5 and 3.6.
+const ONCE_EXPERIMENTAL: &[&str] = &[
+    "bootstrap-defrag-threshold-megabytes",
+    "compact-hash-check-time",
+    "compaction-batch-limit",
+    "compaction-sleep-interval",
+    "corrupt-check-time",
+    "distributed-tracing-address",
+    "distributed-tracing-instance-id",
+    "distributed-tracing-sampling-rate",
+    "distributed-tracing-service-name",
+    "downgrade-check-time",
+    "enable-distributed-tracing",
+    "memory-mlock",
+    "peer-skip-client-san-verification",
+    "snapshot-catchup-entries",
+    "warning-apply-duration",
+    "warning-unary-request-duration",
+    "watch-progress-notify-interval",
+];
+
+/// The flag with this name, also by its name in older releases of etcd.
+#[must_use]
+pub fn find(name: &str) -> Option<&'static Flag> {
+    let renamed = name.strip_prefix("experimental-");
+    let name = renamed.filter(|renamed| ONCE_EXPERIMENTAL.contains(renamed)).unwrap_or(name);
+    FLAGS.iter().find(|flag| flag.name == name)
 }

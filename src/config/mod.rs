@@ -56,6 +56,8 @@ pub struct Config {
     pub names_peer_urls: bool,
     /// `--initial-advertise-peer-urls`.
     pub advertise_peer_urls: Vec<Url>,
+    /// `--socket-reuse-port`: other processes may listen on the same ports.
+    pub reuse_port: bool,
     /// TLS for connections of clients.
     pub client_tls: tls::Tls,
     /// TLS for connections between members.

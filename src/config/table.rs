@@ -3,7 +3,7 @@
 //! the table.
 
 use super::flag::{FOLLOW_READS, etcd, follow, no_effect, not_yet, own};
-pub use super::flag::{Flag, Form, Support};
+pub use super::flag::{Flag, Form, Support, find};
 
 const MEMBER: &str = "Member";
 const CLUSTERING: &str = "Clustering";
@@ -139,6 +139,7 @@ pub const FLAGS: &[Flag] = &[
         Form::Duration,
         "Time after which a client that does not answer a ping is disconnected (0 for never).",
     ),
+    etcd(MEMBER, "socket-reuse-port", "false", Form::Bool, "Set SO_REUSEPORT on all listeners."),
     etcd(
         CLUSTERING,
         "initial-advertise-peer-urls",
@@ -590,7 +591,6 @@ pub const FLAGS: &[Flag] = &[
     not_yet("discovery", "", Form::Text),
     not_yet("discovery-proxy", "", Form::Text),
     not_yet("enable-grpc-gateway", "true", Form::Bool),
-    not_yet("socket-reuse-port", "false", Form::Bool),
     not_yet("enable-log-rotation", "false", Form::Bool),
     not_yet("log-rotation-config-json", LOG_ROTATION, Form::Text),
     not_yet("enable-distributed-tracing", "false", Form::Bool),
@@ -599,32 +599,3 @@ pub const FLAGS: &[Flag] = &[
     not_yet("distributed-tracing-instance-id", "", Form::Text),
     not_yet("distributed-tracing-sampling-rate", "0", Form::Number),
 ];
-
-/// Flags that had the prefix `experimental-` in etcd 3.5 and 3.6.
-const ONCE_EXPERIMENTAL: &[&str] = &[
-    "bootstrap-defrag-threshold-megabytes",
-    "compact-hash-check-time",
-    "compaction-batch-limit",
-    "compaction-sleep-interval",
-    "corrupt-check-time",
-    "distributed-tracing-address",
-    "distributed-tracing-instance-id",
-    "distributed-tracing-sampling-rate",
-    "distributed-tracing-service-name",
-    "downgrade-check-time",
-    "enable-distributed-tracing",
-    "memory-mlock",
-    "peer-skip-client-san-verification",
-    "snapshot-catchup-entries",
-    "warning-apply-duration",
-    "warning-unary-request-duration",
-    "watch-progress-notify-interval",
-];
-
-/// The flag with this name, also by its name in older releases of etcd.
-#[must_use]
-pub fn find(name: &str) -> Option<&'static Flag> {
-    let renamed = name.strip_prefix("experimental-");
-    let name = renamed.filter(|renamed| ONCE_EXPERIMENTAL.contains(renamed)).unwrap_or(name);
-    FLAGS.iter().find(|flag| flag.name == name)
-}

@@ -57,7 +57,7 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
         is_secure: session.is_some(),
         common_name,
         has_certificate: session.as_ref().is_some_and(|session| session.has_peer_certificate()),
-        client: stream.peer_addr().ok(),
+        client: super::listen::remote_address(&stream),
         memory: memory.clone(),
         upgrade: Default::default(),
     });

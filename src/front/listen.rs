@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::task::Poll;
@@ -202,9 +202,15 @@ impl Shared {
     }
 }
 
+/// The address of the client. A socket for both families reports an IPv4 client as `::ffff:10.0.0.1`; this undoes that.
+pub(super) fn remote_address(stream: &TcpStream) -> Option<SocketAddr> {
+    let address = stream.peer_addr().ok()?;
+    Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
+}
+
 /// Logs a failed TLS handshake, with etcd's message.
 fn reject(stream: &TcpStream, error: &io::Error) {
-    let remote_addr = stream.peer_addr().map_or_else(|_| String::new(), |addr| addr.to_string());
+    let remote_addr = remote_address(stream).map_or_else(String::new, |addr| addr.to_string());
     match error.kind() {
         // Usually a health check that only connects.
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {

@@ -1,8 +1,10 @@
 //! Opens the sockets for clients and for other members, and makes their TLS settings.
 
 use std::io;
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+
+use socket2::{Domain, Socket, Type};
 
 use super::failure::Failure;
 use super::port;
@@ -11,6 +13,9 @@ use crate::config::{Config, Url};
 use crate::front::{Listener, Offer, Security};
 use crate::peer;
 use crate::tls::{self, Server};
+
+/// The backlog of the standard library. [`Listener`] enlarges it for clients.
+const BACKLOG: i32 = 128;
 
 /// Listens on all URLs for clients. Two URLs that differ only in `http` and `https` share a socket.
 pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
@@ -37,7 +42,7 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
                 true => Listener::local(Path::new(&url.host), offer, security),
                 false => {
                     let address = url.address().expect("checked with the flags");
-                    TcpListener::bind(address)
+                    bind(address, config.reuse_port)
                         .and_then(|socket| Listener::tcp(socket, offer, security))
                 }
             };
@@ -56,7 +61,7 @@ pub(super) fn listen_for_members(
 ) -> Result<Vec<peer::Listener>, Failure> {
     let listen = |url: &Url| {
         let socket = match url.address() {
-            Some(address) => TcpListener::bind(address),
+            Some(address) => bind(address, config.reuse_port),
             None => Err(io::Error::other("members can only connect over TCP")),
         };
         let socket = socket.map_err(|source| failed(url, source))?;
@@ -69,6 +74,34 @@ pub(super) fn listen_for_members(
             Ok(Vec::new())
         }
         listeners => listeners,
+    }
+}
+
+/// Listens on `address` as Go does: `0.0.0.0` and `[::]` both mean every address of both families, whatever
+/// `net.ipv6.bindv6only` says. On a host without IPv6 they mean every IPv4 address.
+fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
+    let listen = |address: SocketAddr| {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+        socket.set_reuse_address(true)?;
+        if reuse_port {
+            socket.set_reuse_port(true)?;
+        }
+        socket.bind(&address.into())?;
+        socket.listen(BACKLOG)?;
+        Ok::<_, io::Error>(socket.into())
+    };
+    if !address.ip().to_canonical().is_unspecified() {
+        return listen(address);
+    }
+    match listen((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            tracing::info!(%error, %address, "IPv6 is not available; listening on IPv4 only");
+            listen((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        outcome => outcome,
     }
 }
 

@@ -143,6 +143,10 @@ impl Listening {
             if self.is_closed.load(SeqCst) {
                 return;
             }
+            // A socket for both families reports an IPv4 member as `::ffff:10.0.0.1`.
+            let canonical =
+                |from: SocketAddr| SocketAddr::new(from.ip().to_canonical(), from.port());
+            let accepted = accepted.map(|(socket, from)| (socket, canonical(from)));
             let started = match (accepted, handshakes) {
                 (Ok((socket, from)), None) => self.start_greeting(socket, None, from),
                 (Ok((socket, from)), Some(handshakes)) => {

@@ -61,7 +61,7 @@ fn a_file_can_be_named_by_a_variable() {
 #[test]
 fn flags_in_maps_are_found() {
     let content = "socket-options: {reuse-port: true}";
-    assert_eq!(refused(content), "--socket-reuse-port: not in this release");
+    assert!(valid(content).reuse_port);
     let client = "{endpoints: [a, b], secure: {cacert: c}, auth: {username: 'u:p'}}";
     let content = format!("discovery-config: {{token: t, client: {client}}}");
     let Some(Discovery::Service(service)) = file(&content, &[]).expect("valid").0.discovery else {
