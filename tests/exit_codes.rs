@@ -36,7 +36,11 @@ fn wrong_flags_are_1_and_2() {
     assert_ends(place.command().arg("--nope"), 2, "flag provided but not defined: -nope\nUsage:\n");
     assert_ends(place.command().arg("--name"), 2, "flag needs an argument: -name\n");
     assert_ends(place.command().arg("more"), 1, "\\\"more\\\" is not a valid flag");
-    assert_ends(place.command().arg("--discovery=x"), 1, "--discovery: not in this release");
+    assert_ends(
+        place.command().arg("--discovery=x"),
+        2,
+        "flag provided but not defined: -discovery\n",
+    );
     assert!(!place.data().exists(), "nothing was made");
     let mut verify = Command::new(common::binary());
     assert_ends(verify.args(["verify", "--help"]), 0, "cored verify DIR");

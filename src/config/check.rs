@@ -10,10 +10,7 @@ use super::features::{COMPACT_HASH_CHECK, Features, INITIAL_CORRUPT_CHECK};
 use super::read::{Note, Values};
 use super::tls::{self, Tls};
 use super::url::{self, Url};
-use super::{
-    AuthToken, Config, Error, Io, JwtOptions, Level, LogConfig, LogFormat, Retention, go, table,
-    value,
-};
+use super::{AuthToken, Config, Error, Io, JwtOptions, Level, Retention, go, log, table, value};
 
 /// The value of `--quota-backend-bytes 0`.
 const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
@@ -57,7 +54,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         dir => PathBuf::from(dir),
     };
     let (heartbeat, election) = election(values)?;
-    let log = log(values)?;
+    let log = log::read(values)?;
     let listen_client_urls = listen(values, "listen-client-urls")?;
     let listen_client_http_urls = listen(values, "listen-client-http-urls")?;
     let listen_metrics_urls = listen(values, "listen-metrics-urls")?;
@@ -123,6 +120,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         reuse_port: flag(values, "socket-reuse-port"),
         client_tls,
         peer_tls,
+        has_gateway: flag(values, "enable-grpc-gateway"),
         cors: all_or(values.text("cors")),
         host_whitelist: all_or(values.text("host-whitelist")),
         initial_cluster,
@@ -309,41 +307,6 @@ fn election(values: &Values) -> Result<(Duration, Duration), Error> {
         return Err(Error::ElectionTooLong(election_ms));
     }
     Ok((heartbeat, election))
-}
-
-fn log(values: &Values) -> Result<LogConfig, Error> {
-    if values.text("logger") != "zap" {
-        return Err(Error::Logger(values.text("logger").to_owned()));
-    }
-    let level = match values.text("log-level") {
-        "debug" => Level::Debug,
-        "info" => Level::Info,
-        "warn" => Level::Warn,
-        "error" | "dpanic" | "panic" | "fatal" => Level::Error,
-        other => return Err(Error::LogLevel(other.to_owned())),
-    };
-    let is_chosen =
-        ["log-level", "log-format", "log-outputs"].iter().any(|flag| values.is_set(flag));
-    let format = match values.text("log-format") {
-        "json" if is_chosen => LogFormat::Json,
-        "json" => LogFormat::Auto,
-        "console" => LogFormat::Console,
-        other => return Err(Error::LogFormat(other.to_owned())),
-    };
-    let mut outputs: Vec<String> = Vec::new();
-    for output in values.list("log-outputs").iter().filter(|output| !output.is_empty()) {
-        let output = match output.as_str() {
-            "default" => "stderr",
-            "systemd/journal" => {
-                return Err(Error::NotYet("--log-outputs systemd/journal".to_owned()));
-            }
-            output => output,
-        };
-        if !outputs.iter().any(|known| known == output) {
-            outputs.push(output.to_owned());
-        }
-    }
-    Ok(LogConfig { level, outputs, format })
 }
 
 /// URLs to listen on. Their hosts must be IP addresses, or paths of Unix sockets.

@@ -38,8 +38,6 @@ pub enum Support {
     Etcd,
     /// etcd's flag. It is accepted, but has no effect. Its help says why.
     NoEffect,
-    /// etcd's flag. Any value but the default is refused.
-    NotYet,
     /// A flag that etcd does not have.
     Own,
 }
@@ -89,10 +87,6 @@ pub(super) const fn no_effect(
     why: &'static str,
 ) -> Flag {
     Flag { name, default, form, support: Support::NoEffect, section: "", help: why }
-}
-
-pub(super) const fn not_yet(name: &'static str, default: &'static str, form: Form) -> Flag {
-    Flag { name, default, form, support: Support::NotYet, section: "", help: "" }
 }
 
 /// A flag for the move from another cluster.

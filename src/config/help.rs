@@ -48,8 +48,6 @@ pub fn help() -> String {
     }
     text.push_str("\nFlags of etcd that are accepted and change nothing:\n");
     text.push_str(&names(Support::NoEffect));
-    text.push_str("\nFlags of etcd that are not in this release:\n");
-    text.push_str(&names(Support::NotYet));
     text
 }
 

@@ -92,7 +92,7 @@ impl Ignored {
         let is = |names: &[&str]| names.iter().any(|known| resembles(&name, known));
         let value = self.value.trim().to_lowercase();
         if ["false", "f", "0", "no", "off"].contains(&value.as_str()) {
-            return is(&["grpcgateway"]);
+            return is(&["grpcgateway"]) && config.has_gateway;
         }
         if value.is_empty() {
             return false;

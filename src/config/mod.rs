@@ -11,6 +11,7 @@ mod flag;
 pub mod go;
 mod help;
 mod ignored;
+mod log;
 mod read;
 pub mod table;
 pub mod tls;
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 pub use features::{Features, INITIAL_CORRUPT_CHECK};
 pub use file::Error as FileError;
+pub use log::{Level, LogConfig, LogFormat, Rotation};
 pub use read::{Note, Stop, read, without_secrets};
 pub use url::{Scheme, Url};
 
@@ -62,6 +64,8 @@ pub struct Config {
     pub client_tls: tls::Tls,
     /// TLS for connections between members.
     pub peer_tls: tls::Tls,
+    /// `--enable-grpc-gateway`: the JSON API is served.
+    pub has_gateway: bool,
     /// `--cors`: the origins of web pages that may read answers. Empty for all.
     pub cors: Vec<String>,
     /// `--host-whitelist`: the hosts that HTTP clients may name. Empty for all.
@@ -195,52 +199,6 @@ pub enum Retention {
     Revisions(i64),
 }
 
-/// The level of a log line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
-    /// Details for debugging.
-    Debug,
-    /// Normal events.
-    Info,
-    /// Unexpected events.
-    Warn,
-    /// Failures.
-    Error,
-}
-
-/// The configuration of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogConfig {
-    /// `--log-level`.
-    pub level: Level,
-    /// `--log-outputs`: `stderr`, `stdout` or paths of files.
-    pub outputs: Vec<String>,
-    /// `--log-format`.
-    pub format: LogFormat,
-}
-
-/// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
-    /// JSON, as in etcd.
-    Json,
-    /// Fields with tabs between them.
-    Console,
-    /// No flag sets the log: JSON, but on a terminal plain lines, and only warnings and errors.
-    Auto,
-}
-
-impl Default for LogConfig {
-    /// The log before the flags have been read.
-    fn default() -> LogConfig {
-        LogConfig {
-            level: Level::Info,
-            outputs: vec!["stderr".to_owned()],
-            format: LogFormat::Auto,
-        }
-    }
-}
-
 /// Why a member cannot start with these flags. Where etcd has the same check, the text is etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -316,6 +274,12 @@ pub enum Error {
     /// The format must be `json` or `console`.
     #[error("unknown log format: {0}, supported values json, console")]
     LogFormat(String),
+    /// Rotation needs exactly one file among the outputs.
+    #[error("--log-outputs requires a single file path when --log-rotate-config-json is defined")]
+    RotationOutput,
+    /// `--log-rotation-config-json` is invalid.
+    #[error("invalid log rotation config: {0}")]
+    Rotation(String),
     /// Unknown log level.
     #[error("unrecognized level: {0:?}")]
     LogLevel(String),
@@ -360,9 +324,6 @@ pub enum Error {
         /// Why it has no effect.
         reason: &'static str,
     },
-    /// A feature of etcd that this release does not have.
-    #[error("{0}: not in this release")]
-    NotYet(String),
     /// A number is out of range.
     #[error("--{flag}[{value}] must be between {min} and {max}")]
     Bounds {

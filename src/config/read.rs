@@ -119,7 +119,7 @@ pub fn read(
         }
         None => variables(environment, &mut values, &mut notes)?,
     };
-    support(&values, &mut notes)?;
+    note_without_effect(&values, &mut notes);
     let config = check::config(&values, cpus, &mut notes)?;
     ignored::check(ignored, &config, &mut notes)?;
     Ok((config, notes))
@@ -130,26 +130,21 @@ fn defaults() -> Values {
     Values(FLAGS.iter().chain([&CLIENT_ALLOWED_CN]).map(default).collect())
 }
 
-/// Refuses flags that are not in this release, and adds notes for those that have no effect. Flags with their default
-/// value are ignored.
-fn support(values: &Values, notes: &mut Vec<Note>) -> Result<(), Error> {
-    for flag in FLAGS {
+/// Adds notes for the flags that have no effect, unless they have their default value.
+fn note_without_effect(values: &Values, notes: &mut Vec<Note>) {
+    for flag in FLAGS.iter().filter(|flag| flag.support == Support::NoEffect) {
         let text = values.text(flag.name);
         if text.is_empty() || value::is_same(flag.form, text, flag.default) {
             continue;
         }
-        match flag.support {
-            Support::Etcd | Support::Own => {}
-            Support::NotYet => return Err(Error::NotYet(format!("--{}", flag.name))),
-            Support::NoEffect => notes.push(Note {
-                level: Level::Info,
-                text: "flag changes nothing here",
-                key: "flag",
-                value: format!("--{}: {}", flag.name, flag.help),
-            }),
-        }
+        notes.push(Note {
+            // The other flags tune what cored does not have. Here, somebody waits for traces.
+            level: if flag.help == table::NO_TRACES { Level::Warn } else { Level::Info },
+            text: "flag changes nothing here",
+            key: "flag",
+            value: format!("--{}: {}", flag.name, flag.help),
+        });
     }
-    Ok(())
 }
 
 /// The flags and variables that a configuration file replaces.

@@ -1,8 +1,7 @@
-//! The table of all flags, of etcd and of cored. To support a flag that is `not_yet`, change its row to `etcd` with
-//! section and help, and read its value in `check`. Command line, environment, configuration file and `--help` use
-//! the table.
+//! The table of all flags, of etcd and of cored. Command line, environment, configuration file and `--help` use it;
+//! `check` reads the values.
 
-use super::flag::{FOLLOW_READS, etcd, follow, no_effect, not_yet, own};
+use super::flag::{FOLLOW_READS, etcd, follow, no_effect, own};
 pub use super::flag::{Flag, Form, Support, find};
 
 const MEMBER: &str = "Member";
@@ -19,6 +18,8 @@ const NO_BBOLT: &str = "There is no bbolt; every write is on the disk before it 
 const NOT_IN_BATCHES: &str = "History is removed in small steps between requests.";
 const NOT_TIMED: &str = "Requests are timed as a whole: --warning-unary-request-duration.";
 const GATE: &str = "A feature gate of etcd, by its name in etcd 3.5.";
+pub(super) const NO_TRACES: &str =
+    "No traces are exported; `coredctl slow` explains slow requests.";
 /// The same text as in etcd.
 const LOG_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
@@ -140,6 +141,7 @@ pub const FLAGS: &[Flag] = &[
         "Time after which a client that does not answer a ping is disconnected (0 for never).",
     ),
     etcd(MEMBER, "socket-reuse-port", "false", Form::Bool, "Set SO_REUSEPORT on all listeners."),
+    etcd(MEMBER, "enable-grpc-gateway", "true", Form::Bool, "Serve the JSON API under /v3/."),
     etcd(
         CLUSTERING,
         "initial-advertise-peer-urls",
@@ -430,6 +432,15 @@ pub const FLAGS: &[Flag] = &[
         "The lowest level to log: debug, info, warn, error, panic or fatal.",
     ),
     etcd(LOGGING, "log-format", "json", Form::Text, "Format of the lines: 'json' or 'console'."),
+    etcd(LOGGING, "enable-log-rotation", "false", Form::Bool, "Rotate the file in --log-outputs."),
+    etcd(
+        LOGGING,
+        "log-rotation-config-json",
+        LOG_ROTATION,
+        Form::Text,
+        "A file is rotated at maxsize MiB. Rotated files are kept for maxage days, and at most maxbackups\n\
+         of them (0 for no limit). Their names have the time in UTC unless localtime; compress uses gzip.",
+    ),
     etcd(
         FEATURES,
         "watch-progress-notify-interval",
@@ -588,14 +599,9 @@ pub const FLAGS: &[Flag] = &[
     no_effect("experimental-enable-lease-checkpoint-persist", "false", Form::Bool, GATE),
     no_effect("experimental-stop-grpc-service-on-defrag", "false", Form::Bool, GATE),
     no_effect("experimental-txn-mode-write-with-shared-buffer", "true", Form::Bool, GATE),
-    not_yet("discovery", "", Form::Text),
-    not_yet("discovery-proxy", "", Form::Text),
-    not_yet("enable-grpc-gateway", "true", Form::Bool),
-    not_yet("enable-log-rotation", "false", Form::Bool),
-    not_yet("log-rotation-config-json", LOG_ROTATION, Form::Text),
-    not_yet("enable-distributed-tracing", "false", Form::Bool),
-    not_yet("distributed-tracing-address", "localhost:4317", Form::Text),
-    not_yet("distributed-tracing-service-name", "etcd", Form::Text),
-    not_yet("distributed-tracing-instance-id", "", Form::Text),
-    not_yet("distributed-tracing-sampling-rate", "0", Form::Number),
+    no_effect("enable-distributed-tracing", "false", Form::Bool, NO_TRACES),
+    no_effect("distributed-tracing-address", "localhost:4317", Form::Text, NO_TRACES),
+    no_effect("distributed-tracing-service-name", "etcd", Form::Text, NO_TRACES),
+    no_effect("distributed-tracing-instance-id", "", Form::Text, NO_TRACES),
+    no_effect("distributed-tracing-sampling-rate", "0", Form::Number, NO_TRACES),
 ];

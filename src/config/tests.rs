@@ -313,6 +313,29 @@ fn outputs_of_the_log_are_named_once() {
 }
 
 #[test]
+fn rotation_needs_one_file_and_valid_json() {
+    let flags = |outputs, json| {
+        ["--enable-log-rotation", "--log-outputs", outputs, "--log-rotation-config-json", json]
+    };
+    let json = r#"{"MaxSize": 2, "maxage": 1, "maxbackups": -1, "compress": true, "other": 1}"#;
+    let expected = Rotation {
+        size_bytes_max: 2 << 20,
+        age_max: Some(Duration::from_secs(86_400)),
+        backups_max: None,
+        local_time: false,
+        compress: true,
+    };
+    assert_eq!(config(&flags("stderr,a", json)).log.rotation, Some(expected));
+    for outputs in ["default", "a,b"] {
+        assert!(invalid(&flags(outputs, json)).contains("requires a single file path"));
+    }
+    for json in ["", "[]", r#"{"maxsize": "1"}"#, r#"{"compress": 1}"#] {
+        assert!(invalid(&flags("a", json)).starts_with("invalid log rotation config"), "{json}");
+    }
+    assert_eq!(config(&["--log-rotation-config-json=x"]).log.rotation, None);
+}
+
+#[test]
 fn help_and_version_are_printed_instead() {
     for arguments in [["--help"], ["-h"], ["-help"]] {
         let Err(Stop::Print(text)) = with(&arguments, &[]) else { panic!("{arguments:?}") };

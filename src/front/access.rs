@@ -15,6 +15,8 @@ pub struct Access {
     pub origins: Vec<String>,
     /// `--host-whitelist`: the names and addresses of this member.
     pub hosts: Vec<String>,
+    /// `--enable-grpc-gateway=false`: nothing is served under `/v3/`.
+    pub no_gateway: bool,
 }
 
 impl Access {

@@ -89,7 +89,8 @@ where
         return refusal;
     }
     let allowed = access.origin(request.headers());
-    if let Some(key) = request.uri().path().strip_prefix(raw::PATH) {
+    let has_gateway = !access.no_gateway;
+    if has_gateway && let Some(key) = request.uri().path().strip_prefix(raw::PATH) {
         let key = Bytes::from(unescaped(key));
         let (parts, body) = request.into_parts();
         return raw::answer(front, origin, key, parts, body).await;
@@ -98,9 +99,10 @@ where
         Response::new(Body::Nothing)
     } else if let Some(clean) = cleaned(&path).filter(|clean| clean.len() <= MOVED_BYTES_MAX) {
         moved(&clean, request.uri().query())
-    } else if let Some(below) =
-        // Old clients use v3beta.
-        path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+    } else if has_gateway
+        && let Some(below) =
+            // Old clients use v3beta.
+            path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
     {
         let (parts, body) = request.into_parts();
         match websocket::is_wanted(&parts) {

@@ -294,6 +294,7 @@ fn front_config(
         access: front::Access {
             origins: shared.config.cors.clone(),
             hosts: shared.config.host_whitelist.clone(),
+            no_gateway: !shared.config.has_gateway,
         },
         metrics: page(shared, queue),
         vars: vars(shared),

@@ -13,12 +13,14 @@
 
 mod output;
 mod repeats;
+mod rotation;
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -28,9 +30,10 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
-use crate::config::{self, LogConfig, LogFormat};
-use output::Output;
+use crate::config::{self, LogConfig, LogFormat, Rotation};
+use output::{Output, Writer};
 use repeats::{INTERVAL_MS, Repeats};
+use rotation::RotatingFile;
 
 /// The log of this process.
 static LOG: OnceLock<Arc<Log>> = OnceLock::new();
@@ -76,16 +79,22 @@ pub fn is_for_people(config: &LogConfig) -> bool {
 }
 
 /// Opens `stderr`, `stdout` or a file.
-fn open(name: &str) -> io::Result<File> {
-    match name {
-        "stderr" => Ok(io::stderr().as_fd().try_clone_to_owned()?.into()),
-        "stdout" => Ok(io::stdout().as_fd().try_clone_to_owned()?.into()),
-        path => {
-            let mut options = OpenOptions::new();
-            let file = options.append(true).create(true).mode(0o600).open(path);
-            file.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))
+fn open(name: &str, rotation: Option<Rotation>) -> io::Result<Writer> {
+    let named = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
+    let file: File = match (name, rotation) {
+        ("stderr", _) => io::stderr().as_fd().try_clone_to_owned()?.into(),
+        ("stdout", _) => io::stdout().as_fd().try_clone_to_owned()?.into(),
+        (path, None) => append_to(path.as_ref()).map_err(named)?,
+        (path, Some(rotation)) => {
+            let mut file = RotatingFile::open(path.as_ref(), rotation).map_err(named)?;
+            return Ok(Box::new(move |lines| file.write(lines)));
         }
-    }
+    };
+    Ok(Box::new(move |lines| output::write(&file, lines)))
+}
+
+fn append_to(path: &Path) -> io::Result<File> {
+    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
 /// The format of the lines.
@@ -121,7 +130,7 @@ impl Log {
                 line.left_out(count);
                 line.text(form)
             };
-            Output::start(open(name)?, Box::new(left_out))
+            Output::start(open(name, config.rotation)?, Box::new(left_out))
         };
         let outputs: Vec<Output> =
             config.outputs.iter().map(|name| start(name)).collect::<Result<_, _>>()?;
@@ -417,6 +426,7 @@ mod tests {
             level: config::Level::Warn,
             outputs: vec![path("a"), path("b")],
             format: LogFormat::Json,
+            rotation: None,
         };
         let log = Arc::new(Log::open(&config).expect("files can be made"));
         let subscriber = tracing_subscriber::registry().with(Lines(Arc::clone(&log)));

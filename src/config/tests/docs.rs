@@ -24,13 +24,7 @@ fn flags() -> String {
     text.push_str("| flag | default | why |\n|---|---|---|\n");
     let with = |support| FLAGS.iter().filter(move |flag| flag.support == support);
     with(Support::NoEffect).for_each(|flag| row(&mut text, flag));
-    let missing: Vec<_> = with(Support::NotYet).map(|flag| format!("`--{}`", flag.name)).collect();
-    write!(
-        text,
-        "\n### Not in this release\n\nOf these flags of etcd, any value but the default is refused: {}.\n\n",
-        missing.join(", ")
-    )
-    .expect("a string");
+    text.push('\n');
     text
 }
 

@@ -1,13 +1,16 @@
 //! Every flag of etcd is known, also by its name in older releases.
 
 use super::*;
-use crate::config::table::{Form, Support};
+use crate::config::table::Support;
 
 /// `etcd --help | grep -E '^  --' | sed 's/^  //'` of etcd 3.7.3: names with their defaults.
 const HELP: &str = include_str!("etcd-3.7.3-flags.txt");
 
 /// Defaults that the help of etcd describes and does not write.
 const DESCRIBED: &[&str] = &["max-concurrent-streams", "backend-batch-interval", "initial-cluster"];
+
+/// The help of etcd still has these flags of the v2 discovery, but etcd rejects them.
+const REMOVED: &[&str] = &["discovery", "discovery-proxy"];
 
 #[test]
 fn every_flag_of_etcd_is_known_with_its_default() {
@@ -16,6 +19,14 @@ fn every_flag_of_etcd_is_known_with_its_default() {
         let (name, default) = line.split_once(' ').unwrap_or((line, ""));
         let name = name.strip_prefix("--").expect("a flag");
         let default = default.trim_matches('\'');
+        count += 1;
+        if REMOVED.contains(&name) {
+            assert_eq!(
+                usage(&[&format!("--{name}=")]),
+                format!("flag provided but not defined: -{name}")
+            );
+            continue;
+        }
         let flag = table::find(name).unwrap_or_else(|| panic!("--{name} is not known"));
         assert_ne!(flag.support, Support::Own, "{name}");
         if !default.is_empty() && !DESCRIBED.contains(&name) {
@@ -23,27 +34,15 @@ fn every_flag_of_etcd_is_known_with_its_default() {
         }
         let given = format!("--{name}={}", flag.default);
         assert!(with(&[&given, "--advertise-client-urls=http://a:1"], &[]).is_ok(), "{given}");
-        count += 1;
     }
     assert_eq!(count, 113, "all but --config-file, --version and --help");
 }
 
 #[test]
-fn what_is_not_in_this_release_is_refused_by_name() {
-    for flag in table::FLAGS.iter().filter(|flag| flag.support == Support::NotYet) {
-        let other = match flag.form {
-            Form::Bool if flag.default == "true" => "false",
-            Form::Bool => "true",
-            Form::Count | Form::Number => "7",
-            Form::Duration => "7s",
-            Form::OneOf(values) => values[1],
-            _ => "x",
-        };
-        let given = format!("--{}={other}", flag.name);
-        assert_eq!(invalid(&[&given]), format!("--{}: not in this release", flag.name));
-    }
-    let variable = with(&[], &[("ETCD_DISCOVERY", "x")]);
-    assert_eq!(variable, Err(Stop::Invalid(Error::NotYet("--discovery".to_owned()))));
+fn tracing_flags_only_warn() {
+    let flags = ["--enable-distributed-tracing", "--experimental-distributed-tracing-address=a:1"];
+    let (_, notes) = with(&flags, &[]).expect("accepted");
+    assert_eq!(notes.iter().filter(|note| note.level == Level::Warn).count(), 2);
 }
 
 #[test]

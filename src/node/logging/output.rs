@@ -18,6 +18,9 @@ const ERRORS_BYTES_MAX: usize = 64 << 10;
 /// The text that tells how many lines were left out.
 pub type LeftOut = Box<dyn Fn(u64) -> String + Send>;
 
+/// Writes lines to their destination. It may block.
+pub type Writer = Box<dyn FnMut(&[u8]) + Send>;
+
 /// A handle to an output.
 #[derive(Clone)]
 pub struct Output(Arc<Queue>);
@@ -43,16 +46,16 @@ impl Lines {
 }
 
 impl Output {
-    /// Starts the thread that writes to `file`.
+    /// Starts the thread that passes whole lines to `write`.
     ///
     /// # Errors
     /// The operating system refuses another thread.
-    pub fn start(file: File, left_out: LeftOut) -> io::Result<Output> {
+    pub fn start(write: Writer, left_out: LeftOut) -> io::Result<Output> {
         let output = Output(Arc::default());
         let queue = Arc::clone(&output.0);
         thread::Builder::new()
             .name("log".into())
-            .spawn(move || queue.write_to(&file, &left_out))?;
+            .spawn(move || queue.write_to(write, &left_out))?;
         Ok(output)
     }
 
@@ -91,7 +94,7 @@ impl Queue {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write_to(&self, file: &File, left_out: &LeftOut) {
+    fn write_to(&self, mut write: Writer, left_out: &LeftOut) {
         let mut lines = self.lock();
         loop {
             while lines.is_empty() {
@@ -104,7 +107,7 @@ impl Queue {
             if count > 0 {
                 text.extend_from_slice(left_out(count).as_bytes());
             }
-            write(file, &text);
+            write(&text);
             lines = self.lock();
             lines.is_writing = false;
             self.changed.notify_all();
@@ -113,7 +116,7 @@ impl Queue {
 }
 
 /// Writes all of `text`. Errors are ignored, because there is no other place to report them.
-fn write(mut file: &File, mut text: &[u8]) {
+pub fn write(mut file: &File, mut text: &[u8]) {
     while !text.is_empty() {
         match file.write(text) {
             Ok(0) => return,
@@ -143,7 +146,9 @@ mod tests {
     fn lines_that_do_not_fit_are_counted() {
         let (reader, writer) = io::pipe().expect("a pipe");
         let left_out: LeftOut = Box::new(|count| format!("{count} left out\n"));
-        let output = Output::start(OwnedFd::from(writer).into(), left_out).expect("a thread");
+        let file = File::from(OwnedFd::from(writer));
+        let output =
+            Output::start(Box::new(move |text| write(&file, text)), left_out).expect("a thread");
         let line = "x".repeat(1023) + "\n";
         // The thread takes at most as much as may wait, before the pipe is full.
         let lines = 3 * WAITING_BYTES_MAX / line.len();

@@ -1,0 +1,144 @@
+//! The flags of the log. It is written elsewhere.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use super::Error;
+use super::check::flag;
+use super::read::Values;
+
+/// The value of `maxsize` 0.
+const ROTATION_SIZE_MIB: u64 = 100;
+
+/// The level of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Details for debugging.
+    Debug,
+    /// Normal events.
+    Info,
+    /// Unexpected events.
+    Warn,
+    /// Failures.
+    Error,
+}
+
+/// The configuration of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogConfig {
+    /// `--log-level`.
+    pub level: Level,
+    /// `--log-outputs`: `stderr`, `stdout` or paths of files.
+    pub outputs: Vec<String>,
+    /// `--log-format`.
+    pub format: LogFormat,
+    /// `--enable-log-rotation`, for the one file among the outputs.
+    pub rotation: Option<Rotation>,
+}
+
+/// `--log-rotation-config-json`, with the meaning that it has in etcd's library, `lumberjack`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rotation {
+    /// `maxsize`: the file is rotated before it exceeds this size.
+    pub size_bytes_max: u64,
+    /// `maxage`: older rotated files are deleted.
+    pub age_max: Option<Duration>,
+    /// `maxbackups`: only this many of the latest rotated files are kept.
+    pub backups_max: Option<usize>,
+    /// `localtime`: the names of rotated files have the local time, not UTC.
+    pub local_time: bool,
+    /// `compress`: rotated files are compressed with gzip.
+    pub compress: bool,
+}
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// JSON, as in etcd.
+    Json,
+    /// Fields with tabs between them.
+    Console,
+    /// No flag sets the log: JSON, but on a terminal plain lines, and only warnings and errors.
+    Auto,
+}
+
+impl Default for LogConfig {
+    /// The log before the flags have been read.
+    fn default() -> LogConfig {
+        LogConfig {
+            level: Level::Info,
+            outputs: vec!["stderr".to_owned()],
+            format: LogFormat::Auto,
+            rotation: None,
+        }
+    }
+}
+
+pub(super) fn read(values: &Values) -> Result<LogConfig, Error> {
+    if values.text("logger") != "zap" {
+        return Err(Error::Logger(values.text("logger").to_owned()));
+    }
+    let level = match values.text("log-level").to_lowercase().as_str() {
+        "debug" => Level::Debug,
+        "info" | "" => Level::Info,
+        "warn" | "warning" => Level::Warn,
+        "error" | "dpanic" | "panic" | "fatal" => Level::Error,
+        _ => return Err(Error::LogLevel(values.text("log-level").to_owned())),
+    };
+    let is_chosen =
+        ["log-level", "log-format", "log-outputs"].iter().any(|flag| values.is_set(flag));
+    let format = match values.text("log-format") {
+        "json" | "" if is_chosen => LogFormat::Json,
+        "json" => LogFormat::Auto,
+        "console" => LogFormat::Console,
+        other => return Err(Error::LogFormat(other.to_owned())),
+    };
+    let mut outputs: Vec<String> = Vec::new();
+    for output in values.list("log-outputs").iter().filter(|output| !output.is_empty()) {
+        let output = match output.as_str() {
+            // systemd connects standard error to its journal.
+            "default" | "systemd/journal" => "stderr",
+            output => output.strip_prefix("file://").unwrap_or(output),
+        };
+        if !outputs.iter().any(|known| known == output) {
+            outputs.push(output.to_owned());
+        }
+    }
+    if outputs.is_empty() {
+        outputs.push("stderr".to_owned());
+    }
+    let rotation = flag(values, "enable-log-rotation").then(|| rotation(values, &outputs));
+    Ok(LogConfig { level, outputs, format, rotation: rotation.transpose()? })
+}
+
+fn rotation(values: &Values, outputs: &[String]) -> Result<Rotation, Error> {
+    let files = outputs.iter().filter(|output| !matches!(output.as_str(), "stderr" | "stdout"));
+    // etcd also accepts `stdout,stderr`, and rotates nothing then.
+    if matches!((files.count(), values.list("log-outputs").len()), (0, ..=1) | (2.., _)) {
+        return Err(Error::RotationOutput);
+    }
+    let fields: Map<String, Value> = serde_json::from_str(values.text("log-rotation-config-json"))
+        .map_err(|error| Error::Rotation(error.to_string()))?;
+    // As in Go's JSON, names match in any case, and `null` is like a missing field.
+    let field = |name: &str| {
+        let found = fields.iter().rfind(|(key, _)| key.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value).filter(|value| !value.is_null())
+    };
+    let wrong = |name: &str, wanted: &str| Error::Rotation(format!("{name} must be {wanted}"));
+    let positive = |name: &str| {
+        let number = field(name).map_or(Some(0), Value::as_i64);
+        let number = number.ok_or_else(|| wrong(name, "an integer"))?;
+        Ok::<_, Error>(u64::try_from(number).ok().filter(|number| *number > 0))
+    };
+    let is_on = |name: &str| {
+        field(name).map_or(Some(false), Value::as_bool).ok_or_else(|| wrong(name, "true or false"))
+    };
+    Ok(Rotation {
+        size_bytes_max: positive("maxsize")?.unwrap_or(ROTATION_SIZE_MIB).saturating_mul(1 << 20),
+        age_max: positive("maxage")?.map(|days| Duration::from_secs(days.saturating_mul(86_400))),
+        backups_max: positive("maxbackups")?.and_then(|count| usize::try_from(count).ok()),
+        local_time: is_on("localtime")?,
+        compress: is_on("compress")?,
+    })
+}
