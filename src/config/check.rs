@@ -1,6 +1,7 @@
 //! Checks the values of the flags, also in combination, and makes the [`Config`].
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, UdpSocket};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,6 +37,9 @@ const LANES_MAX: u64 = 256;
 /// etcd's shortest time between progress notifications.
 const PROGRESS_MIN: Duration = Duration::from_millis(100);
 
+/// The value of `--watch-progress-notify-interval 0`.
+const PROGRESS: Duration = Duration::from_secs(600);
+
 /// The value of `--warning-unary-request-duration 0`.
 const SLOW_REQUEST: Duration = Duration::from_millis(300);
 
@@ -48,7 +52,7 @@ const BCRYPT_COST: u32 = 10;
 
 pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Result<Config, Error> {
     let name = values.text("name").to_owned();
-    let data_dir = PathBuf::from(values.text("data-dir").replace("${name}", &name));
+    let data_dir = PathBuf::from(text_or_default(values, "data-dir").replace("${name}", &name));
     let wal_dir = match values.text("wal-dir") {
         "" => data_dir.join("wal"),
         dir => PathBuf::from(dir),
@@ -59,7 +63,8 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
     let listen_client_http_urls = listen(values, "listen-client-http-urls")?;
     let listen_metrics_urls = listen(values, "listen-metrics-urls")?;
     let listen_peer_urls = listen(values, "listen-peer-urls")?;
-    let advertise_peer_urls = urls(values, "initial-advertise-peer-urls");
+    let advertise_peer_urls = advertised(values, "initial-advertise-peer-urls", &listen_peer_urls);
+    let advertise_client_urls = advertised(values, "advertise-client-urls", &listen_client_urls);
     // Not for a configuration file, where etcd uses the default.
     if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
         return Err(Error::AdvertiseUnset);
@@ -113,7 +118,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         listen_client_urls,
         listen_client_http_urls,
         listen_metrics_urls,
-        advertise_client_urls: urls(values, "advertise-client-urls"),
+        advertise_client_urls,
         listen_peer_urls,
         names_peer_urls: values.is_set("listen-peer-urls"),
         advertise_peer_urls,
@@ -134,7 +139,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         max_txn_ops: usize::try_from(max_txn_ops).unwrap_or(usize::MAX),
         max_concurrent_streams: u32::try_from(streams).expect("just limited"),
         quota_bytes,
-        auto_compaction: auto_compaction(values)?,
+        auto_compaction: auto_compaction(values, notes)?,
         heartbeat,
         election,
         // As in etcd, which leaves this case to grpc-go.
@@ -148,8 +153,10 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
             _ => duration(values, "grpc-keepalive-interval"),
         },
         keepalive_timeout,
-        watch_progress_interval: duration(values, "watch-progress-notify-interval")
-            .max(PROGRESS_MIN),
+        watch_progress_interval: match duration(values, "watch-progress-notify-interval") {
+            Duration::ZERO => PROGRESS,
+            interval => interval.max(PROGRESS_MIN),
+        },
         slow_request: match duration(values, "warning-unary-request-duration") {
             Duration::ZERO => SLOW_REQUEST,
             time => time,
@@ -268,10 +275,10 @@ fn bcrypt_cost(values: &Values, notes: &mut Vec<Note>) -> u32 {
     BCRYPT_COST
 }
 
-/// A plain number is hours or revisions, anything else a duration. In mode `revision` a duration is refused; etcd
-/// takes its nanoseconds as a number of revisions, which is never intended.
-fn auto_compaction(values: &Values) -> Result<Option<Retention>, Error> {
-    let text = values.text("auto-compaction-retention");
+/// A plain number is hours or revisions, anything else a duration. In mode `revision`, etcd takes the nanoseconds of a
+/// duration as revisions. That is never intended, but loses nothing, so it only gets a warning.
+fn auto_compaction(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Retention>, Error> {
+    let text = text_or_default(values, "auto-compaction-retention");
     let wrong = || Error::CompactionRetention(text.to_owned());
     let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     match values.text("auto-compaction-mode") {
@@ -285,7 +292,13 @@ fn auto_compaction(values: &Values) -> Result<Option<Retention>, Error> {
             Ok((ms > 0).then_some(Retention::Period { ms }))
         }
         "revision" => {
-            let revisions = number.ok_or_else(wrong)?;
+            let nanoseconds = || i64::try_from(go::parse_duration(text).ok()?.as_nanos()).ok();
+            let revisions = number.or_else(nanoseconds).ok_or_else(wrong)?;
+            if number.is_none() && revisions > 0 {
+                let text = "the retention is a duration, but the mode is revision: its nanoseconds count as revisions";
+                let (key, value) = ("revisions", revisions.to_string());
+                notes.push(Note { level: Level::Warn, text, key, value });
+            }
             Ok((revisions > 0).then_some(Retention::Revisions(revisions)))
         }
         "" => Err(Error::CompactionModeUnset),
@@ -351,11 +364,19 @@ fn cluster(
     name: &str,
     advertised: &[Url],
 ) -> Result<Vec<(String, Vec<Url>)>, Error> {
-    let text = values.text("initial-cluster");
+    let text = initial_cluster(values);
     if text.is_empty() {
         return Ok(vec![(name.to_owned(), advertised.to_vec())]);
     }
     members(text)
+}
+
+/// `--initial-cluster`. etcd treats its default like a missing flag, also if it is written out next to another `--name`.
+pub(super) fn initial_cluster(values: &Values) -> &str {
+    match values.text("initial-cluster") {
+        "default=http://localhost:2380" => "",
+        text => text,
+    }
 }
 
 /// Parses a list of members.
@@ -414,11 +435,30 @@ fn all_or(list: &str) -> Vec<String> {
     if items().any(|item| item == "*") { Vec::new() } else { items().map(str::to_owned).collect() }
 }
 
-/// As in etcd, an empty list means the default.
-fn urls(values: &Values, flag: &str) -> Vec<Url> {
+/// For the flags where etcd takes an empty value as the default.
+fn text_or_default<'a>(values: &'a Values, flag: &str) -> &'a str {
     let default = || table::find(flag).expect("it is in the table").default;
-    let text = Some(values.text(flag)).filter(|text| !text.is_empty()).unwrap_or_else(default);
-    url::parse_list(text).expect("checked when it was read")
+    Some(values.text(flag)).filter(|text| !text.is_empty()).unwrap_or_else(default)
+}
+
+fn urls(values: &Values, flag: &str) -> Vec<Url> {
+    url::parse_list(text_or_default(values, flag)).expect("checked when it was read")
+}
+
+/// URLs to advertise. As in etcd, a member that listens on `0.0.0.0` advertises its host's address by default.
+fn advertised(values: &Values, flag: &str, listen: &[Url]) -> Vec<Url> {
+    let any = listen.first().filter(|url| url.host == "0.0.0.0" && !values.is_set(flag));
+    let own = any.and_then(|url| Some(Url { host: default_host()?.to_string(), ..url.clone() }));
+    own.map_or_else(|| urls(values, flag), |url| vec![url])
+}
+
+/// The source address of the default route, IPv4 if there is one. Connecting a UDP socket only selects a route: nothing
+/// is sent to these documentation addresses.
+fn default_host() -> Option<IpAddr> {
+    [("0.0.0.0:0", "203.0.113.1:9"), ("[::]:0", "[2001:db8::1]:9")].iter().find_map(|(own, far)| {
+        let socket = UdpSocket::bind(own).ok()?;
+        socket.connect(far).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    })
 }
 
 fn within(values: &Values, flag: &'static str, min: u64, max: u64) -> Result<u64, Error> {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::check::{duration, flag};
+use super::check::{duration, flag, initial_cluster};
 use super::file::ITEM_END;
 use super::read::Values;
 use super::tls::Pair;
@@ -101,7 +101,7 @@ pub(super) fn read(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Disc
     let text = |flag: &str| values.text(flag).to_owned();
     let (domain, endpoints, token) =
         (text("discovery-srv"), text("discovery-endpoints"), text("discovery-token"));
-    let sources = [values.text("initial-cluster"), &domain, &endpoints];
+    let sources = [initial_cluster(values), &domain, &endpoints];
     if sources.iter().filter(|source| !source.is_empty()).count() > 1 {
         return Err(Error::SeveralDiscoveries);
     }

@@ -16,6 +16,22 @@ use super::{Config, Error, Level, check, file, value, version_text};
 /// Variables that set no flag. Container images of etcd set the first one. The other one is for `dns`.
 const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER"];
 
+/// Flags of etcd 0.4 that etcd still accepts and ignores. Not so `--config`: whoever gives it expects a file to be read.
+const OBSOLETE: &[&str] = &[
+    "cluster-active-size",
+    "cluster-remove-delay",
+    "cluster-sync-interval",
+    "force",
+    "max-result-buffer",
+    "max-retry-attempts",
+    "peer-election-timeout",
+    "peer-heartbeat-interval",
+    "retry-interval",
+    "snapshot",
+    "v",
+    "vv",
+];
+
 /// A message for the log, which is not set up yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
@@ -99,7 +115,8 @@ pub fn read(
     cpus: usize,
 ) -> Result<(Config, Vec<Note>), Stop> {
     let mut values = defaults();
-    command_line(arguments, &mut values)?;
+    let mut notes = Vec::new();
+    command_line(arguments, &mut values, &mut notes)?;
     let environment: BTreeMap<String, String> = environment.into_iter().collect();
     let variable = || {
         let names = ["CORED_CONFIG_FILE", "ETCD_CONFIG_FILE"];
@@ -109,7 +126,6 @@ pub fn read(
         "" => variable().cloned(),
         path => Some(path.to_owned()),
     };
-    let mut notes = Vec::new();
     let ignored = match path {
         Some(path) => {
             let mut ignored = next_to_file(&values, environment);
@@ -181,22 +197,24 @@ fn configuration_file(
 fn command_line(
     arguments: impl IntoIterator<Item = String>,
     values: &mut Values,
+    notes: &mut Vec<Note>,
 ) -> Result<(), Stop> {
-    let matches = command().try_get_matches_from(as_clap_reads(arguments));
+    let matches = command().try_get_matches_from(as_clap_reads(arguments, notes));
     let matches = matches.map_err(|error| in_gos_words(&error))?;
     if matches.get_flag("help") {
         return Err(Stop::Print(help()));
     }
     for flag in FLAGS {
-        let Some(text) = matches.get_one::<String>(flag.name) else { continue };
-        if let Err(reason) = value::check(flag.form, text) {
+        let Some(texts) = matches.get_many::<String>(flag.name) else { continue };
+        let text = texts.map(String::as_str).collect::<Vec<_>>().join(",");
+        if let Err(reason) = value::check(flag.form, &text) {
             let kind = if flag.form == Form::Bool { "boolean value" } else { "value" };
             let name = flag.name;
             let article = if flag.form == Form::Bool { "" } else { "flag " };
             let line = format!("invalid {kind} {text:?} for {article}-{name}: {reason}");
             return Err(usage(&line));
         }
-        values.0.insert(flag.name, (text.clone(), Source::CommandLine));
+        values.0.insert(flag.name, (text, Source::CommandLine));
     }
     if let Some(rest) = matches.get_many::<String>("rest").and_then(|mut rest| rest.next()) {
         return Err(Error::NotAFlag(rest.clone()).into());
@@ -215,6 +233,8 @@ fn command() -> Command {
         let arg = arg.action(ArgAction::Set).allow_hyphen_values(true);
         match flag.form {
             Form::Bool => arg.num_args(0..=1).require_equals(true).default_missing_value("true"),
+            // Of any other flag, the last value wins.
+            Form::Gates => arg.num_args(1).action(ArgAction::Append),
             _ => arg.num_args(1),
         }
     });
@@ -232,7 +252,10 @@ fn command() -> Command {
 
 /// Converts arguments from Go's rules to clap's: Go also accepts flags with one dash, and the first argument that is
 /// not a flag ends the flags.
-fn as_clap_reads(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
+fn as_clap_reads(
+    arguments: impl IntoIterator<Item = String>,
+    notes: &mut Vec<Note>,
+) -> Vec<String> {
     let mut read = Vec::new();
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
@@ -247,6 +270,11 @@ fn as_clap_reads(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
             Some((name, value)) => (name, Some(value)),
             None => (name, None),
         };
+        if OBSOLETE.contains(&name) {
+            let (text, value) = ("flag is no longer supported and is ignored", format!("--{name}"));
+            notes.push(Note { level: Level::Warn, text, key: "flag", value });
+            continue;
+        }
         let flag = table::find(name);
         // The current name, also if an older name was given.
         let name = flag.map_or(name, |flag| flag.name);

@@ -67,7 +67,9 @@ fn zero_has_etcds_meaning() {
         "--grpc-keepalive-timeout=0",
         "--quota-backend-bytes=0",
         "--auth-token-ttl=0",
+        "--watch-progress-notify-interval=0",
     ]);
+    assert_eq!(config.watch_progress_interval, Duration::from_secs(600));
     assert_eq!(config.max_concurrent_streams, u32::MAX);
     assert_eq!(config.slow_request, Duration::from_millis(300));
     assert_eq!(config.keepalive_interval, Duration::ZERO, "no client is disconnected");
@@ -376,10 +378,11 @@ fn history_is_kept_for_hours_times_or_revisions() {
     let refused = |value: &str| {
         format!("error parsing CompactionRetention: time: invalid duration {value:?}")
     };
-    for value in ["x", "-5", "-5h", ""] {
+    for value in ["x", "-5", "-5h"] {
         assert_eq!(invalid(&[retention, value]), refused(value));
     }
-    assert_eq!(invalid(&[revision, retention, "1h"]), refused("1h"));
+    assert_eq!(kept(&[retention, ""]), None);
+    assert_eq!(kept(&[revision, retention, "1s"]), Some(Retention::Revisions(1_000_000_000)));
     assert_eq!(invalid(&["--auto-compaction-mode=foo"]), "unknown auto-compaction-mode \"foo\"");
     let undefined = &["--auto-compaction-mode=", retention, "5"];
     assert_eq!(invalid(undefined), "undefined auto-compaction-mode");
@@ -408,7 +411,7 @@ fn there_is_one_way_to_find_the_members() {
     let several = "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                    \"discovery-endpoints\" or \"discovery-srv\"";
     let service = ["--discovery-token=t", "--discovery-endpoints=a:1,b:2"];
-    for more in ["--discovery-srv=a.example", "--initial-cluster=default=http://localhost:2380"] {
+    for more in ["--discovery-srv=a.example", "--initial-cluster=default=http://localhost:1"] {
         assert_eq!(invalid(&[service[0], service[1], more]), several);
     }
     for one in service {

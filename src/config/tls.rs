@@ -176,9 +176,11 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
     }
     let auto = flag(values, &format!("{prefix}auto-tls"));
     let auto_years = count(values, "self-signed-cert-validity");
-    if auto && auto_years == 0 {
+    // In a file, 0 means the default.
+    if auto && auto_years == 0 && values.is_given("self-signed-cert-validity") {
         return Err(Error::Validity);
     }
+    let auto_years = auto_years.max(1);
     let is_peer = !prefix.is_empty();
     Ok(Tls {
         pair: pair("cert-file", "key-file").map_err(|(key, cert)| Error::Pair { key, cert })?,

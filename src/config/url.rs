@@ -96,18 +96,23 @@ pub(super) enum Error {
     Path(String),
 }
 
-/// Parses URLs that are separated by commas, and sorts them, as etcd does. The list may be empty.
+/// Parses URLs that are separated by commas, sorts them and removes duplicates, as etcd does. The list may be empty.
 pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, Error> {
     if text.is_empty() {
         return Ok(Vec::new());
     }
     let mut urls = text.split(',').map(|url| parse(url.trim())).collect::<Result<Vec<_>, _>>()?;
     urls.sort();
+    urls.dedup();
     Ok(urls)
 }
 
 fn parse(text: &str) -> Result<Url, Error> {
-    let Some((scheme, rest)) = text.split_once("://") else {
+    // A socket may also be written as `unix:/path`.
+    let socket = || {
+        text.split_once(':').filter(|(it, rest)| it.starts_with("unix") && rest.starts_with('/'))
+    };
+    let Some((scheme, rest)) = text.split_once("://").or_else(socket) else {
         return Err(match text.split_once(':') {
             Some((head, _)) if !head.starts_with(|c: char| c.is_ascii_alphabetic()) => {
                 Error::NoScheme(text.to_owned())
@@ -115,7 +120,7 @@ fn parse(text: &str) -> Result<Url, Error> {
             _ => Error::Scheme(text.to_owned()),
         });
     };
-    let scheme = match scheme {
+    let scheme = match scheme.to_lowercase().as_str() {
         "http" => Scheme::Http,
         "https" => Scheme::Https,
         "unix" => return Ok(Url { scheme: Scheme::Unix, host: rest.to_owned(), port: 0 }),

@@ -53,7 +53,7 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
 }
 
 /// Listens for other members. `tls` is for `https://` URLs. If the port of the default URL is in
-/// use, a single member starts without this.
+/// use, or a URL is a Unix socket, a single member starts without it.
 pub(super) fn listen_for_members(
     config: &Config,
     tls: &Tls,
@@ -68,7 +68,12 @@ pub(super) fn listen_for_members(
         let tls = url.is_secure().then(|| Server::open(tls.clone())).transpose()?;
         Ok(peer::Listener { socket, tls })
     };
-    match config.listen_peer_urls.iter().map(listen).collect() {
+    let (skipped, urls): (Vec<_>, Vec<_>) =
+        config.listen_peer_urls.iter().partition(|url| is_alone && url.is_local());
+    for url in skipped {
+        tracing::warn!(%url, "not listening on this peer URL: members can only connect over TCP");
+    }
+    match urls.into_iter().map(listen).collect() {
         Err(failure) if is_alone && !config.names_peer_urls => {
             tracing::info!(%failure, "no member can join until --listen-peer-urls names a free port");
             Ok(Vec::new())

@@ -102,6 +102,9 @@ fn feature_gates_decide_when_members_compare_their_data() {
     let gates = "--feature-gates=CompactHashCheck=true, InitialCorruptCheck = 1";
     assert_eq!(of(&[gates, "--compact-hash-check-time=5s"]), (true, Some(5)));
     assert_eq!(of(&["--feature-gates=AllAlpha=true,CompactHashCheck=false"]), (true, None));
+    let twice =
+        ["--feature-gates=InitialCorruptCheck=true", "--feature-gates=CompactHashCheck=false"];
+    assert_eq!(of(&twice), (true, None));
     let older =
         ["--experimental-initial-corrupt-check", "--experimental-compact-hash-check-enabled=false"];
     assert_eq!(of(&older), (true, None));
