@@ -187,6 +187,43 @@ fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
     cluster.wait_equal_among(&[away, 3]);
 }
 
+/// The first member begins with the data of another cluster, and the two others without `--follow`.
+#[test]
+fn members_that_began_with_different_data_do_not_form_one_cluster() {
+    let source = common::Server::start();
+    source.put("copied", "x");
+    let mut cluster = Cluster::start();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    (0..3).for_each(|at| remove_data(&cluster, at));
+    (1..3).for_each(|at| cluster.start_again(at));
+    (1..3).for_each(|at| cluster.wait_ready(at));
+    cluster.start_again_with(0, |command| {
+        command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
+    });
+    let (status, log) = cluster.members[0].process.end();
+    assert_eq!(status.code(), LOST, "{log}");
+    put(&cluster, 1, "the others go on");
+}
+
+/// The opposite order: the member without `--follow` has empty logs, and must not apply the leader's to an empty store.
+#[test]
+fn an_empty_member_gets_the_data_with_which_its_cluster_began() {
+    let source = common::Server::start();
+    source.put("copied", "x");
+    let mut cluster = Cluster::start();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    (0..3).for_each(|at| remove_data(&cluster, at));
+    for at in 0..2 {
+        cluster.start_again_with(at, |command| {
+            command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
+        });
+    }
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    cluster.start_again(2);
+    cluster.wait_ready(2);
+    cluster.wait_equal();
+}
+
 #[test]
 fn a_new_cluster_is_not_forced_while_the_old_one_runs() {
     let mut cluster = Cluster::start();

@@ -54,7 +54,7 @@ pub enum Contradiction {
     },
     /// A new leader has fewer revisions than the one before it.
     #[error(
-        "epoch {epoch} begins at a lower revision than epoch {last} before it, so a member has lost data"
+        "epoch {epoch} of the leader contradicts epoch {last} here, so a member has lost data, or the members began with different data"
     )]
     Epoch {
         /// The new epoch.

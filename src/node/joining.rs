@@ -6,35 +6,41 @@
 //! leader       makes a checkpoint if necessary, and keeps the entries after it
 //! ```
 //!
-//! If that fails, the member starts without data, and gets a checkpoint later, like a member that was away for too long.
+//! It waits as long as that takes. It has no vote yet, so the others do not wait for it.
 
+use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::Failure;
 use crate::checkpoint::Needs;
 use crate::cluster::Members;
+use crate::config::Config;
+use crate::config::tls::Tls;
 use crate::peer;
 use crate::storage::checkpoints::Checkpoints;
 
 /// The leader is expected to answer within this time. After it, the checkpoint of any member is good enough.
 const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
-/// If no member has a checkpoint within this time, the member starts without one.
-const ANY_WITHIN: Duration = Duration::from_secs(30);
+/// Time between two rounds of requests, for example while the cluster elects a leader. It doubles after each round.
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// Time between two rounds of requests, for example while the cluster elects a leader.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
-
-/// Copies a checkpoint of another member. Returns whether it did. If this cluster `follows` another one, it tries for ever.
+/// Copies a checkpoint of another member. `follows` is set if this is a founder of a cluster that follows another one.
+///
+/// # Errors
+/// [`Failure::Removed`] if this member is removed meanwhile.
 pub(super) fn copy_checkpoint(
     checkpoints: &mut Checkpoints,
-    peers: &peer::Checkpoints,
-    members: &Members,
+    (peers, tls): (&peer::Checkpoints, &Tls),
+    mut members: Members,
+    config: &Config,
     follows: bool,
-) -> bool {
-    let began = Instant::now();
-    let mut last_error = String::new();
-    while follows || began.elapsed() < ANY_WITHIN {
+) -> Result<(), Failure> {
+    let (began, mut retry) = (Instant::now(), RETRY_MIN);
+    let mut last_errors = BTreeMap::new();
+    while members.own().is_some() {
         for member in members.others() {
             // A cluster that follows another one has no leader yet, so any member will do.
             let must_lead = !follows && began.elapsed() < LEADER_WITHIN;
@@ -49,17 +55,28 @@ pub(super) fn copy_checkpoint(
                 Ok(None) => {}
                 Ok(Some(revision)) => {
                     tracing::info!(revision, took = ?began.elapsed(), "copied the checkpoint");
-                    return true;
+                    return Ok(());
                 }
-                Err(error) if error != last_error => {
+                Err(error) if last_errors.get(&member.id) != Some(&error) => {
                     tracing::warn!(error, from, "cannot get a checkpoint of another member");
-                    last_error = error;
+                    last_errors.insert(member.id, error);
                 }
                 Err(_) => {}
             }
         }
-        thread::sleep(ASK_AGAIN);
+        thread::sleep(retry);
+        retry = RETRY_MAX.min(2 * retry);
+        update(&mut members, tls);
     }
-    tracing::warn!("no other member has sent a checkpoint; starting without data");
-    false
+    Err(Failure::Removed { path: config.data_dir.clone() })
+}
+
+/// Asks the other members for a newer membership: they can be replaced while this one waits.
+fn update(members: &mut Members, tls: &Tls) {
+    let found = members.others().filter_map(|member| peer::ask(&member.peer_ur_ls, tls).ok());
+    let lists = found.filter(|it| it.cluster_id == members.cluster_id).map(|it| it.configuration);
+    let latest = lists.max_by_key(|list| list.version);
+    if let Some(list) = latest.filter(|list| list.version > members.configuration.version) {
+        members.configuration = list;
+    }
 }

@@ -52,10 +52,10 @@ impl Stored {
             let members = data_dir.members(config, &Start::default())?;
             let lanes = data_dir.identity().lanes;
             let peers = peer::Checkpoints::new(&members, lanes, Arc::clone(peer_tls));
-            if joining::copy_checkpoint(&mut checkpoints, &peers, &members, follows) {
-                data_dir.note_checkpoint();
-                checkpoints = open(&data_dir)?;
-            }
+            let peers = (&peers, &**peer_tls);
+            joining::copy_checkpoint(&mut checkpoints, peers, members, config, follows)?;
+            data_dir.note_checkpoint();
+            checkpoints = open(&data_dir)?;
         }
         let began = Instant::now();
         let checkpoint = checkpoints.state().map_err(damaged)?;

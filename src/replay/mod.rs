@@ -138,12 +138,13 @@ impl Merge {
     }
 
     /// Adds an epoch that is recorded in lane 0. Records that it voids are not installed from now on. An epoch that is
-    /// not newer than all others is ignored: it is known, or has no effect any more.
+    /// older than the latest one is ignored: it is known, or has no effect any more.
     ///
     /// # Errors
-    /// If its cut is below that of the epoch before, since clients may have seen revisions up to there.
+    /// If its cut is below that of the epoch before, since clients may have seen revisions up to there. Also if
+    /// the latest epoch has the same number and differs: the record is of another history.
     pub fn learn(&mut self, epoch: EpochRecord) -> Result<(), epoch::OutOfOrder> {
-        let is_new = self.epochs.last().is_none_or(|last| last.epoch < epoch.epoch);
+        let is_new = self.epochs.last().is_none_or(|last| last.epoch <= epoch.epoch);
         if is_new { self.epochs.push(epoch) } else { Ok(()) }
     }
 

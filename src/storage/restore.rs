@@ -21,9 +21,15 @@ use crate::lane::Cut;
 use crate::mvcc::base::BlockRef;
 use crate::mvcc::build::Sink;
 use crate::node::Failure;
+use crate::redo::{self, Record};
+use crate::release::Release;
 
 /// The number of the first checkpoint, and of its file of blocks.
 const NUMBER: u64 = 1;
+
+/// The restored state stands for the first entry of each lane. So a member with empty logs lacks entries, and must copy a
+/// checkpoint (R14). Otherwise it would apply the logs to an empty store.
+const CUT: Cut = Cut { index: 1, term: 1 };
 
 /// The state of the new member, except its keys.
 #[derive(Debug)]
@@ -104,15 +110,19 @@ fn write<E: From<Failure>>(
         fs::remove_file(&path).map_err(failed(&path))?;
     }
     let identity = data_dir.identity().clone();
-    let Beginning { at, compacted, control, .. } = beginning;
+    let Beginning { at, compacted, mut control, .. } = beginning;
+    let lanes = usize::from(identity.lanes);
+    // A cluster that began empty can have the same first entries, but its epochs contradict this one (R5).
+    let barriers = vec![(CUT.index, CUT.term); lanes];
+    let epoch = Record::Epoch { epoch: CUT.term, cut: at, barriers };
+    redo::encode(&mut control, &epoch, Release::OLDEST);
     let manifest = Manifest {
         number: NUMBER,
         cluster: identity.cluster,
         member: identity.member,
         at,
         compacted,
-        // The lanes have no entries yet.
-        cuts: vec![Cut::default(); usize::from(identity.lanes)],
+        cuts: vec![CUT; lanes],
         control,
         blocks: rows,
     };
