@@ -15,7 +15,7 @@ use crate::redo::Write;
 use crate::release::Release;
 use crate::txn::{Refusal, cost};
 
-pub use slice::{LongRange, ReadLimits, Slice, Sliced};
+pub use slice::{Between, LongRange, ReadLimits, Slice, SliceOutput, Sliced};
 
 /// Identifies a request on the core of its connection, with the permit to carry it out.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -181,3 +181,42 @@ fn a_long_range_in_json() {
     assert_eq!(kvs[..900], ask(900)["kvs"].as_array().expect("rows")[..]);
     assert_eq!(text(&kvs[5999]["key"]), "json/0005999");
 }
+
+/// 40 MB are several windows of the sorter. Each transaction of `fill` writes 100 keys, which are then ties by revision.
+#[test]
+fn long_ranges_are_sorted() {
+    use pb::range_request::{SortOrder, SortTarget};
+    let attack = Attack::new();
+    let port = attack.port();
+    fill(port, "sort/b", 20_000, 1000);
+    fill(port, "sort/a", 20_000, 1001);
+    let ask = |range: &pb::RangeRequest| {
+        grpc::unary::<pb::RangeResponse>(port, RANGE, range).expect("a range")
+    };
+    let by_key = ask(&below("sort/")).kvs;
+    for (target, limit) in [(SortTarget::Key, 0), (SortTarget::Mod, 30_000), (SortTarget::Value, 0)]
+    {
+        let mut expected = by_key.clone();
+        expected.sort_by(|a, b| match target {
+            SortTarget::Key => b.key.cmp(&a.key),
+            SortTarget::Mod => b.mod_revision.cmp(&a.mod_revision),
+            _ => b.value.cmp(&a.value),
+        });
+        expected.truncate(if limit > 0 { limit as usize } else { usize::MAX });
+        let (sort_target, sort_order) = (target as i32, SortOrder::Descend as i32);
+        let sorted = ask(&pb::RangeRequest { sort_target, sort_order, limit, ..below("sort/") });
+        assert_eq!((sorted.count, sorted.more), (40_000, limit > 0));
+        assert!(sorted.kvs == expected, "by {target:?}");
+    }
+
+    let range =
+        json!({ "key": b64("sort/a"), "range_end": b64("sort/b"), "sort_order": "DESCEND" });
+    let count = json!({ "key": b64("sort/"), "range_end": b64("sort0"), "count_only": true });
+    let txn = json!({ "success": [{ "request_range": range }, { "request_range": count }] });
+    let (status, txn) = attack.server.call("/v3/kv/txn", &txn);
+    assert_eq!((status, &txn["succeeded"]), (200, &json!(true)));
+    let kvs = txn["responses"][0]["response_range"]["kvs"].as_array().expect("rows");
+    let keys = (0..20_000).rev().map(|n| format!("sort/a{n:07}"));
+    assert!(kvs.iter().map(|kv| text(&kv["key"])).eq(keys));
+    assert_eq!(number(&txn["responses"][1]["response_range"]["count"]), 40_000);
+}

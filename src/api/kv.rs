@@ -18,7 +18,7 @@ use super::{Api, Caller, check, decode, encode};
 use crate::auth::{Permit, Store};
 use crate::keys::Revision;
 use crate::request::{Answer, RangeReply, ReadLimits, Reply, Request};
-use crate::txn::{self, cost};
+use crate::txn::cost;
 
 /// From this size on, the response header is appended to the encoded rows, so that the rows need not be copied.
 /// Protobuf allows fields in any order, and the copy would cost more than all other work on a long answer.
@@ -125,7 +125,7 @@ impl Api {
                     let held = memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
                     let permit =
                         self.permit_newest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
-                    return Box::pin(self.read_txn(permit, &txn, caller.json, held)).await;
+                    return Box::pin(self.read_txn(permit, &txn, held)).await;
                 }
                 let held = memory.hold(bytes + cost::written(len_bytes), len_bytes).await?;
                 let (response, held) = self.txn(&who, txn, held).await?;
@@ -163,12 +163,6 @@ impl Api {
                 let held = held.sends(reply.kvs.len());
                 (reply, held)
             }
-            Reply::LongRange(range)
-                if txn::is_sorted(&range.request) && !range.request.count_only =>
-            {
-                drop(held);
-                Rows::new(&self.queue, range, memory).await?.sorted().await?
-            }
             Reply::LongRange(range) => {
                 drop(held);
                 let mut rows = Rows::new(&self.queue, range, memory).await?;
@@ -200,7 +194,13 @@ impl Api {
         let reply = match answer.reply {
             Reply::Range(reply) => reply,
             Reply::LongRange(range) => {
-                Rows::new(&self.queue, range, &Account::default()).await?.sorted().await?.0
+                let mut rows = Rows::with(&self.queue, range, Held::default());
+                let Measured { count, more, .. } = rows.measure(false).await?;
+                let mut kvs = BytesMut::new();
+                while let Some(piece) = rows.next().await? {
+                    kvs.extend_from_slice(&piece);
+                }
+                RangeReply { kvs, more, count }
             }
             other => unreachable!("{other:?} answers no range"),
         };

@@ -396,6 +396,19 @@ impl Held {
         }
     }
 
+    /// Grows the reservation to at least `bytes`, if the rule of this module allows that without waiting, and no other request
+    /// waits. Returns whether so much is reserved.
+    pub fn try_grow_to(&mut self, bytes: usize) -> bool {
+        let Some(client) = self.client.as_ref().filter(|_| bytes > self.bytes) else { return true };
+        let memory = &client.memory;
+        let fits =
+            memory.queue.borrow().is_empty() && client.needs(bytes - self.bytes) <= memory.free();
+        if fits {
+            self.resize(bytes);
+        }
+        fits
+    }
+
     /// Called when the answer is ready and is being sent. Sets its real length.
     #[must_use]
     pub fn sends(mut self, bytes: usize) -> Held {

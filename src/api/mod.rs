@@ -25,6 +25,7 @@ pub mod passwords;
 pub mod quota;
 pub mod request_queue;
 pub mod sessions;
+mod sorted;
 pub mod status;
 pub mod stream;
 pub mod tokens;

@@ -17,7 +17,7 @@ use prost::Message;
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
 use super::kv::range_response;
-use super::long::{LongResponse, MESSAGE_BYTES_MAX, Measured, Response, Rows, SORTED_BYTES_MAX};
+use super::long::{LongResponse, MESSAGE_BYTES_MAX, Measured, Response, Rows};
 use super::memory::Held;
 use super::request_queue::RequestQueue;
 use super::status::Status;
@@ -85,7 +85,6 @@ impl Api {
         &self,
         permit: Permit,
         txn: &pb::TxnRequest,
-        is_json: bool,
         mut held: Held,
     ) -> Result<Response, Status> {
         let serializable = cost::is_serializable(txn);
@@ -102,11 +101,7 @@ impl Api {
         let len_bytes = parts.len_bytes as usize;
         let mut sending =
             Sending { queue: Rc::clone(&self.queue), parts: parts.parts, rows: None, held };
-        if len_bytes > if is_json { SORTED_BYTES_MAX } else { KEPT_BYTES_MAX } {
-            if is_json {
-                // The JSON gateway converts whole transactions only.
-                return Err(Status::RESPONSE_TOO_LARGE);
-            }
+        if len_bytes > KEPT_BYTES_MAX {
             let pieces = stream::try_unfold(sending, |mut sending| async move {
                 Ok::<_, Status>(sending.next().await?.map(|piece| (piece, sending)))
             });
@@ -202,11 +197,10 @@ impl Api {
         parts: &mut Parts,
         held: &mut Held,
     ) -> Result<(), Status> {
-        let sorts = txn::is_sorted(range) && !range.count_only;
         let (more, count, rows_bytes, rows) = match reply {
             Reply::Range(RangeReply { kvs, more, count }) => {
                 let len_bytes = kvs.len();
-                let rows = if sorts || parts.kept_bytes + len_bytes <= KEPT_BYTES_MAX {
+                let rows = if parts.kept_bytes + len_bytes <= KEPT_BYTES_MAX {
                     parts.kept_bytes += len_bytes;
                     Part::Bytes(kvs.freeze())
                 } else {
@@ -216,17 +210,10 @@ impl Api {
                 (more, count, len_bytes as u64, rows)
             }
             Reply::LongRange(long) => {
-                let rows = Rows::with(&self.queue, long.clone(), std::mem::take(held));
-                if sorts {
-                    let (RangeReply { kvs, more, count }, back) = rows.sorted().await?;
-                    *held = back;
-                    parts.kept_bytes += kvs.len();
-                    (more, count, kvs.len() as u64, Part::Bytes(kvs.freeze()))
-                } else {
-                    let Measured { count, more, rows_bytes } = rows.measure(true).await?;
-                    *held = rows.into_held();
-                    (more, count, rows_bytes, Part::Rows(long))
-                }
+                let mut rows = Rows::with(&self.queue, long.clone(), std::mem::take(held));
+                let Measured { count, more, rows_bytes } = rows.measure(true).await?;
+                *held = rows.into_held();
+                (more, count, rows_bytes, Part::Rows(long))
             }
             other => unreachable!("{other:?} answers no range"),
         };
@@ -234,7 +221,7 @@ impl Api {
         let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
         let head = range_response(header, RangeReply { kvs: BytesMut::new(), more, count });
         parts.range(&head, rows_bytes, rows);
-        if parts.kept_bytes > SORTED_BYTES_MAX || parts.len_bytes > MESSAGE_BYTES_MAX {
+        if parts.len_bytes > MESSAGE_BYTES_MAX {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
         Ok(())

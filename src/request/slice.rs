@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::KeyValue;
 
 use crate::keys::{KeyRange, Revision};
 use crate::order::Pin;
@@ -53,8 +54,28 @@ pub struct Slice {
     pub keys: KeyRange,
     /// How many rows to return.
     pub rows_max: usize,
-    /// Whether to return the rows, or only their length.
-    pub encodes: bool,
+    /// In which form to return them.
+    pub output: SliceOutput,
+}
+
+/// What a [`Slice`] returns of its rows.
+#[derive(Clone, PartialEq, Debug)]
+pub enum SliceOutput {
+    /// Only their encoded length.
+    Length,
+    /// [`Sliced::kvs`], in key order.
+    Encoded,
+    /// [`Sliced::sorted`]: of the rows between two others, those that are first in the order of the request.
+    Sorted(Between),
+}
+
+/// Exclusive bounds in the order of a request; `None` is unbounded.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Between {
+    /// The lower bound.
+    pub after: Option<KeyValue>,
+    /// The upper bound.
+    pub before: Option<KeyValue>,
 }
 
 /// The answer to a [`Slice`].
@@ -62,12 +83,17 @@ pub struct Slice {
 pub struct Sliced {
     /// Keys that have a value.
     pub keys: usize,
-    /// Rows that pass the filters. If only the length is asked for, rows above `rows_max` count, too.
+    /// Rows that pass the filters. Unless they are encoded, rows above `rows_max` count, too. If they are sorted, all rows
+    /// above the lower bound count.
     pub rows: usize,
-    /// The encoded length of the first `rows_max` rows.
+    /// The encoded length of the first `rows_max` rows. If they are sorted, that of all `rows`.
     pub bytes: u64,
-    /// These rows, if they are asked for: `kvs` fields as in [`RangeReply`](super::RangeReply).
+    /// For [`SliceOutput::Encoded`]: `kvs` fields as in [`RangeReply`](super::RangeReply).
     pub kvs: BytesMut,
+    /// For [`SliceOutput::Sorted`], in no particular order. Despite `keys_only` they have values if they are sorted by them.
+    pub sorted: Vec<KeyValue>,
+    /// Bytes of rows that were copied or compared.
+    pub cost_bytes: usize,
     /// The first key that was not read; `None` if there can be no further key.
     pub next: Option<Vec<u8>>,
 }

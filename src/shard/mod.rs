@@ -9,7 +9,7 @@ mod reads;
 
 pub use evaluate::{Context, Outcome};
 pub use install::Outgoing;
-pub use reads::{Coverage, HistoryReply, Rows, TooLong, encode_kvs};
+pub use reads::{Coverage, HistoryReply, Rows, SLICE_BYTES, TooLong, encode_kvs};
 
 use std::sync::Arc;
 

@@ -10,13 +10,13 @@ use super::Shard;
 use super::evaluate::Context;
 use crate::keys::{KeyRange, Revision};
 use crate::mvcc::VersionRef;
-use crate::request::{ReadLimits, Slice, Sliced};
-use crate::txn;
+use crate::request::{Between, ReadLimits, Slice, SliceOutput, Sliced};
 use crate::txn::reads::TxnReads;
+use crate::txn::{self, RowOrder};
 use crate::watch::Event;
 
 /// About how many bytes of rows a slice returns.
-const SLICE_BYTES: usize = 256 << 10;
+pub const SLICE_BYTES: usize = 256 << 10;
 
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
@@ -165,6 +165,17 @@ impl Shard {
     /// Reads the next part of a long range. All keys of `slice` belong to this shard.
     pub fn slice(&mut self, slice: &Slice) -> Sliced {
         self.sampler.note(&slice.keys.start);
+        let mut sliced = match &slice.output {
+            SliceOutput::Length => self.slice_by_key(slice, false),
+            SliceOutput::Encoded => self.slice_by_key(slice, true),
+            SliceOutput::Sorted(between) => self.slice_sorted(slice, between),
+        };
+        sliced.next = sliced.next.or_else(|| slice.keys.end.clone());
+        self.sampler.read(sliced.keys);
+        sliced
+    }
+
+    fn slice_by_key(&self, slice: &Slice, encodes: bool) -> Sliced {
         let mut sliced = Sliced::default();
         let keys_max = ReadLimits::RANGE.keys;
         let next = self.store.scan_some(&slice.keys, slice.at, keys_max, &mut |version| {
@@ -174,17 +185,44 @@ impl Shard {
                 if sliced.rows <= slice.rows_max {
                     let version = txn::shown(&slice.request, version);
                     let len = version.kv_len();
-                    sliced.bytes += (1 + encoded_len_varint(len as u64) + len) as u64;
-                    if slice.encodes {
+                    sliced.bytes += field_bytes(len);
+                    if encodes {
                         version.put_field(KVS_TAG, len, &mut sliced.kvs);
                     }
                 }
             }
-            !slice.encodes || sliced.rows < slice.rows_max && sliced.kvs.len() < SLICE_BYTES
+            !encodes || sliced.rows < slice.rows_max && sliced.kvs.len() < SLICE_BYTES
         });
-        sliced.next = next.or_else(|| slice.keys.end.clone());
-        self.sampler.read(sliced.keys);
-        sliced
+        Sliced { next, cost_bytes: sliced.kvs.len(), ..sliced }
+    }
+
+    fn slice_sorted(&self, slice: &Slice, between: &Between) -> Sliced {
+        let (order, limits) = (RowOrder::of(&slice.request), ReadLimits::RANGE);
+        let after = between.after.as_ref().map(txn::version_of);
+        let before = between.before.as_ref().map(txn::version_of);
+        let (mut sliced, mut rows) = (Sliced::default(), Vec::new());
+        let next = self.store.scan_some(&slice.keys, slice.at, limits.keys, &mut |version| {
+            sliced.keys += 1;
+            if !txn::passes(&slice.request, version.create, version.modified) {
+                return true;
+            }
+            let shown = txn::shown(&slice.request, version);
+            let row = if order.needs_values() { version } else { shown };
+            if after.is_none_or(|after| order.compare(&after, &row).is_lt()) {
+                sliced.rows += 1;
+                sliced.bytes += field_bytes(shown.kv_len());
+                if before.is_none_or(|before| order.compare(&row, &before).is_lt()) {
+                    rows.push(row);
+                }
+            }
+            sliced.cost_bytes += row.key.len() + row.value.len();
+            sliced.cost_bytes < limits.bytes
+        });
+        if rows.len() > slice.rows_max {
+            rows.select_nth_unstable_by(slice.rows_max, |a, b| order.compare(a, b));
+            rows.truncate(slice.rows_max);
+        }
+        Sliced { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
     }
 
     /// The events of a range from revision `from` to `through`: about `max_bytes` at most, but at least one
@@ -228,6 +266,11 @@ impl Shard {
         state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));
         reads.ask(&self.store, owned);
     }
+}
+
+/// The length of a `kvs` field whose message has `len` bytes.
+fn field_bytes(len: usize) -> u64 {
+    (1 + encoded_len_varint(len as u64) + len) as u64
 }
 
 /// Encodes `kvs` fields one after the other.

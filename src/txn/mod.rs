@@ -15,7 +15,7 @@ mod select;
 pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
 pub use footprint::Footprint;
-pub use select::{Selection, row_bytes, shown, version_of};
+pub use select::{RowOrder, Selection, row_bytes, shown, version_of};
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,5 +1,7 @@
 //! Chooses the rows of a range that a request returns. The rows are borrowed, so only those in the answer are copied.
 
+use std::cmp::Ordering;
+
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use pb::range_request::{SortOrder, SortTarget};
@@ -106,24 +108,48 @@ pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
     }
 }
 
-/// Sorts rows as requested. Equal rows stay in their order.
-pub(super) fn sort<T>(
-    request: &pb::RangeRequest,
-    rows: &mut [T],
-    version: impl Fn(&T) -> VersionRef<'_>,
-) {
-    let ascending = |a: &T, b: &T| {
-        let (a, b) = (version(a), version(b));
-        match request.sort_target() {
+/// The order in which a request wants its rows. Rows with an equal sort target ascend by key, in both directions.
+#[derive(Clone, Copy, Debug)]
+pub struct RowOrder {
+    target: SortTarget,
+    descends: bool,
+}
+
+impl RowOrder {
+    /// The order of `request`.
+    #[must_use]
+    pub fn of(request: &pb::RangeRequest) -> RowOrder {
+        let descends = request.sort_order() == SortOrder::Descend;
+        RowOrder { target: request.sort_target(), descends }
+    }
+
+    /// Whether rows cannot be compared without their values.
+    #[must_use]
+    pub fn needs_values(self) -> bool {
+        self.target == SortTarget::Value
+    }
+
+    /// Only rows with the same key are equal.
+    #[must_use]
+    pub fn compare(self, a: &VersionRef<'_>, b: &VersionRef<'_>) -> Ordering {
+        let ascending = match self.target {
             SortTarget::Key => a.key.cmp(b.key),
             SortTarget::Version => a.version.cmp(&b.version),
             SortTarget::Create => a.create.cmp(&b.create),
             SortTarget::Mod => a.modified.cmp(&b.modified),
             SortTarget::Value => a.value.cmp(b.value),
-        }
-    };
-    match request.sort_order() {
-        SortOrder::Descend => rows.sort_by(|a, b| ascending(b, a)),
-        _ => rows.sort_by(ascending),
+        };
+        let by_target = if self.descends { ascending.reverse() } else { ascending };
+        by_target.then_with(|| a.key.cmp(b.key))
     }
+}
+
+/// Sorts rows as requested.
+pub(super) fn sort<T>(
+    request: &pb::RangeRequest,
+    rows: &mut [T],
+    version: impl Fn(&T) -> VersionRef<'_>,
+) {
+    let order = RowOrder::of(request);
+    rows.sort_by(|a, b| order.compare(&version(a), &version(b)));
 }

@@ -147,22 +147,22 @@ fn a_range_that_is_read_in_slices_is_the_same() {
     assert!(slices.count() > 1000);
 }
 
-/// All values together are longer than rows that are sorted may be.
+/// Each row is larger than the window of the sorter, and all together than a response that is kept in memory.
 #[test]
-fn keys_are_sorted_without_their_values() {
+fn large_rows_are_sorted() {
     let mut world = World::new();
-    let value = "v".repeat(1 << 20);
-    for n in 10..28 {
-        put(&mut world, &format!("k{n}"), &value);
+    for n in 0..18_u8 {
+        let value = char::from(b'a' + n * 7 % 18).to_string().repeat(1 << 20);
+        put(&mut world, &format!("k{n:02}"), &value);
     }
-    let by = |sort_target: SortTarget| {
-        let (sort_target, sort_order) = (sort_target as i32, 2);
-        pb::RangeRequest { sort_target, sort_order, keys_only: true, ..all() }
-    };
-    let sorted = range(&mut world, &by(SortTarget::Create));
-    assert_eq!((sorted.kvs.len(), &sorted.kvs[0].key[..]), (18, &b"k27"[..]));
-    let refused = world.call::<pb::RangeResponse>("etcdserverpb.KV/Range", &by(SortTarget::Value));
-    assert_eq!(refused, Err(Status::RESPONSE_TOO_LARGE));
+    let (sort_target, sort_order) = (SortTarget::Value as i32, 2);
+    let by_value = pb::RangeRequest { sort_target, sort_order, ..all() };
+    let sorted = range(&mut world, &by_value).kvs;
+    assert!(sorted.iter().map(|kv| kv.value[0]).eq((b'a'..b'a' + 18).rev()));
+    let keys = range(&mut world, &pb::RangeRequest { keys_only: true, limit: 17, ..by_value });
+    let without_value = |kv: &KeyValue| KeyValue { value: Bytes::new(), ..kv.clone() };
+    assert_eq!(keys.kvs, sorted[..17].iter().map(without_value).collect::<Vec<_>>());
+    assert_eq!((keys.count, keys.more), (18, true));
 }
 
 #[test]

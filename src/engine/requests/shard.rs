@@ -188,7 +188,7 @@ impl ShardRequests {
     fn slice(&mut self, core: &mut Core, index: usize, slice: &Slice) -> Result<Answer, Error> {
         let sliced = core.unless_corrupt(|core| core.lanes[index].shard.slice(slice));
         let sliced = sliced.ok_or(Error::Corrupt)?;
-        self.spend(sliced.keys, sliced.kvs.len());
+        self.spend(sliced.keys, sliced.cost_bytes);
         Ok(Answer { revision: slice.at, reply: Reply::Slice(sliced) })
     }
 

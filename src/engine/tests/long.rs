@@ -1,7 +1,7 @@
 //! Ranges that are too long for one turn of a core.
 
 use super::*;
-use crate::request::{LongRange, Slice};
+use crate::request::{LongRange, Slice, SliceOutput};
 
 /// Reads a whole range, slice by slice.
 fn read(node: &mut Node, long: &LongRange) -> Vec<(Bytes, Bytes)> {
@@ -9,7 +9,7 @@ fn read(node: &mut Node, long: &LongRange) -> Vec<(Bytes, Bytes)> {
     let mut keys = KeyRange::all();
     loop {
         let (request, at) = (Arc::clone(&long.request), *long.pin);
-        let slice = Slice { request, at, keys, rows_max: usize::MAX, encodes: true };
+        let slice = Slice { request, at, keys, rows_max: usize::MAX, output: SliceOutput::Encoded };
         let answer = node.ask(rows.len() % 2, Request::Slice(Box::new(slice)));
         let Reply::Slice(sliced) = answer.expect("a slice").reply else { panic!("a slice") };
         let kvs = pb::RangeResponse::decode(sliced.kvs.freeze()).expect("well encoded").kvs;

@@ -1,62 +1,71 @@
-//! Writes a `RangeResponse` as JSON while its rows arrive in pieces.
+//! Writes a large response as JSON while it arrives in pieces. Fields keep the order in which they arrive.
 
-use bytes::{Buf, Bytes, BytesMut};
-use cored_proto::shape::Shape;
+use bytes::{Bytes, BytesMut};
+use cored_proto::shape::{Kind, Shape};
+use prost::encoding::decode_varint;
 
 use super::encoding::Encoding;
-use super::write::{self, Failure};
+use super::write::{self, Failure, Object};
 
-/// The beginning of the JSON of a message that has only rows.
-const ROWS: &[u8] = b"{\"kvs\":[";
-
-/// The state of such an answer. The first piece has all fields except the rows. Each later piece has only
-/// rows.
+/// The state of such a response; see [`LongResponse::pieces`](crate::api::LongResponse::pieces) for where a piece may end.
 pub(in crate::front) struct LongJson {
     shape: &'static Shape,
     encoding: Encoding,
-    written: Written,
-}
-
-enum Written {
-    Nothing,
-    Head,
-    Rows,
+    /// The messages that have begun and are incomplete, the outermost first, each with the offset of its end.
+    open: Vec<(Object, u64)>,
+    /// Bytes of all earlier pieces.
+    offset: u64,
 }
 
 impl LongJson {
     pub(super) fn new(shape: &'static Shape, encoding: Encoding) -> LongJson {
-        LongJson { shape, encoding, written: Written::Nothing }
+        LongJson { shape, encoding, open: Vec::new(), offset: 0 }
     }
 
-    /// Returns the JSON of the next piece. `None` stands for the end, which closes the list and the object.
+    /// Returns the JSON of the next piece. `None` stands for the end of the response.
     ///
     /// # Errors
-    /// When the bytes are not a message of this shape.
+    /// See [`Failure`].
     pub(in crate::front) fn write(&mut self, piece: Option<&Bytes>) -> Result<Bytes, Failure> {
+        let mut text = BytesMut::with_capacity(2 * piece.map_or(0, Bytes::len) + 256);
+        if self.open.is_empty() {
+            self.open.push((Object::begin(self.shape, &mut text), u64::MAX));
+        }
         let Some(piece) = piece else {
-            let has_rows = matches!(self.written, Written::Rows);
-            return Ok(Bytes::from_static(if has_rows { b"]}" } else { b"}" }));
+            let [(outermost, _)] = &self.open[..] else { return Err(Failure::Malformed) };
+            outermost.end(&mut text);
+            return Ok(text.freeze());
         };
-        let mut text = BytesMut::with_capacity(2 * piece.len() + 256);
-        write::message(piece, self.shape, self.encoding, &mut text)?;
-        // Each piece was written as a complete object. Remove the brackets that would end the object and
-        // the list, or begin them again.
-        match self.written {
-            Written::Nothing => {
-                text.truncate(text.len() - 1);
-                self.written = Written::Head;
-            }
-            Written::Head => {
-                text.truncate(text.len() - 2);
-                text[0] = b',';
-                self.written = Written::Rows;
-            }
-            Written::Rows => {
-                text.truncate(text.len() - 2);
-                text.advance(ROWS.len() - 1);
-                text[0] = b',';
+        self.offset += piece.len() as u64;
+        let mut rest = &piece[..];
+        while !rest.is_empty() {
+            self.field(&mut rest, &mut text)?;
+            let reached = self.offset - rest.len() as u64;
+            while let Some((complete, _)) = self.open.pop_if(|(_, end)| *end <= reached) {
+                complete.end(&mut text);
             }
         }
         Ok(text.freeze())
+    }
+
+    /// Writes the first field of `rest`, or only begins it if it is a message that continues in the next piece.
+    fn field(&mut self, rest: &mut &[u8], text: &mut BytesMut) -> Result<(), Failure> {
+        let (object, _) = self.open.last_mut().expect("the outermost message stays open");
+        let mut content = *rest;
+        let mut number = || decode_varint(&mut content).map_err(|_| Failure::Malformed);
+        let key = number()?;
+        if let Some(at) = write::place(object.shape, key)
+            && let Kind::Message(shape) = object.shape.fields[at].kind
+            && let len = number()?
+            && len > content.len() as u64
+        {
+            object.begin_value(at, text);
+            let end = (self.offset - content.len() as u64).saturating_add(len);
+            self.open.push((Object::begin(shape, text), end));
+            *rest = content;
+        } else if let Some((at, value)) = write::next_value(rest, object.shape)? {
+            object.write(at, value, self.encoding, text)?;
+        }
+        Ok(())
     }
 }

@@ -457,3 +457,34 @@ fn a_range_whose_rows_come_in_pieces_is_the_same_text() {
         assert_eq!(read(&text), read(json(&whole, shape).as_bytes()));
     }
 }
+
+#[test]
+fn pieces_may_end_inside_embedded_messages() {
+    use cored_proto::etcdserverpb as pb;
+    use cored_proto::mvccpb::KeyValue;
+    use pb::response_op::Response;
+    let kv = KeyValue { key: "row".into(), ..Default::default() };
+    let kvs = vec![kv.clone(); 3];
+    let txn = |responses: Vec<Response>| {
+        let ops = responses.into_iter().map(|it| pb::ResponseOp { response: Some(it) });
+        pb::TxnResponse { header: None, succeeded: true, responses: ops.collect() }
+    };
+    let range = pb::RangeResponse { kvs: kvs.clone(), count: 3, ..Default::default() };
+    let deleted = pb::DeleteRangeResponse { header: None, deleted: 3, prev_kvs: kvs };
+    let nested = txn(vec![Response::ResponseDeleteRange(deleted)]);
+    let empty = Response::ResponseRange(pb::RangeResponse::default());
+    let whole = txn(vec![Response::ResponseRange(range), Response::ResponseTxn(nested), empty]);
+    let (whole, row) = (whole.encode_to_vec(), kv.encode_to_vec());
+    // Before the tag and length of each row, and after it.
+    let rows = (0..whole.len()).filter(|&at| whole[at..].starts_with(&row));
+    let ends = rows.flat_map(|at| [at - 2, at + row.len()]).chain([whole.len()]);
+    let shape = shape_of("TxnResponse");
+    let mut writer = super::LongJson::new(shape, Encoding::Base64);
+    let (mut text, mut start) = (Vec::new(), 0);
+    for end in ends {
+        text.extend(writer.write(Some(&whole[start..end].to_vec().into())).expect("sound"));
+        start = end;
+    }
+    text.extend(writer.write(None).expect("sound"));
+    assert_eq!(String::from_utf8(text).expect("text"), json(&whole, shape));
+}

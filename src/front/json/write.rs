@@ -3,7 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{BufMut, BytesMut};
 use cored_proto::shape::{Field, Kind, Shape};
 use prost::encoding::decode_varint;
 
@@ -21,7 +21,7 @@ pub(in crate::front) enum Failure {
 
 /// The encoded value of a field.
 #[derive(Clone, Copy, Debug)]
-enum Wire<'a> {
+pub(super) enum Wire<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
@@ -31,75 +31,121 @@ enum Wire<'a> {
 /// # Errors
 /// See [`Failure`]. `out` has an incomplete text then.
 pub(super) fn message(
-    bytes: &[u8],
+    mut bytes: &[u8],
     shape: &'static Shape,
     encoding: Encoding,
     out: &mut BytesMut,
 ) -> Result<(), Failure> {
-    let mut values = values(bytes, shape)?;
-    out.put_u8(b'{');
-    let mut rest = &mut values[..];
-    let mut first = true;
-    while let Some(&mut (at, last)) = rest.first_mut() {
-        let same = rest.iter().take_while(|value| value.0 == at).count();
-        let field = &shape.fields[at];
-        let (these, others) = rest.split_at_mut(same);
-        rest = others;
-        let last = these.last().map_or(last, |value| value.1);
-        if !field.repeated && field.oneof.is_none() && is_zero(last, field) {
-            continue;
+    let mut values = Vec::new();
+    while !bytes.is_empty() {
+        values.extend(next_value(&mut bytes, shape)?);
+    }
+    // Usually sorted already: encoders write fields in this order.
+    values.sort_by_key(|value| value.0);
+    let mut object = Object::begin(shape, out);
+    for same in values.chunk_by(|a, b| a.0 == b.0) {
+        // If a field that is no list occurs twice, the last value counts.
+        let first = if shape.fields[same[0].0].repeated { 0 } else { same.len() - 1 };
+        for &(at, value) in &same[first..] {
+            object.write(at, value, encoding, out)?;
         }
-        if !std::mem::take(&mut first) {
+    }
+    object.end(out);
+    Ok(())
+}
+
+/// A JSON object that is being written. The items of a list must be written consecutively.
+pub(super) struct Object {
+    pub(super) shape: &'static Shape,
+    /// The index of the field that was written last.
+    last: Option<usize>,
+}
+
+impl Object {
+    pub(super) fn begin(shape: &'static Shape, out: &mut BytesMut) -> Object {
+        out.put_u8(b'{');
+        Object { shape, last: None }
+    }
+
+    /// Appends a value of the field with index `at`, unless it is a default.
+    pub(super) fn write(
+        &mut self,
+        at: usize,
+        value: Wire<'_>,
+        encoding: Encoding,
+        out: &mut BytesMut,
+    ) -> Result<(), Failure> {
+        let field = &self.shape.fields[at];
+        let scalar = !matches!(field.kind, Kind::Message(_) | Kind::String | Kind::Bytes);
+        match value {
+            // Lists of numbers are packed.
+            Wire::Bytes(mut packed) if field.repeated && scalar => {
+                while !packed.is_empty() {
+                    let number = decode_varint(&mut packed).map_err(|_| Malformed)?;
+                    self.write(at, Wire::Number(number), encoding, out)?;
+                }
+            }
+            _ if !field.repeated && field.oneof.is_none() && is_zero(value, field) => {}
+            _ => {
+                self.begin_value(at, out);
+                one(value, field, encoding, out)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends what precedes a value of the field with index `at`: its name, or the comma between two items.
+    pub(super) fn begin_value(&mut self, at: usize, out: &mut BytesMut) {
+        let field = &self.shape.fields[at];
+        if field.repeated && self.last == Some(at) {
+            return out.put_u8(b',');
+        }
+        self.end_list(out);
+        if self.last.replace(at).is_some() {
             out.put_u8(b',');
         }
         out.put_u8(b'"');
         out.put_slice(field.name.as_bytes());
-        out.put_slice(b"\":");
-        if field.repeated {
-            list(these, field, encoding, out)?;
-        } else {
-            // If a field occurs twice, the last value counts.
-            one(last, field, encoding, out)?;
+        out.put_slice(if field.repeated { b"\":[" } else { b"\":" });
+    }
+
+    pub(super) fn end(&self, out: &mut BytesMut) {
+        self.end_list(out);
+        out.put_u8(b'}');
+    }
+
+    fn end_list(&self, out: &mut BytesMut) {
+        if self.last.is_some_and(|last| self.shape.fields[last].repeated) {
+            out.put_u8(b']');
         }
     }
-    out.put_u8(b'}');
-    Ok(())
 }
 
-/// The known fields of a message, in the order of the shape.
-fn values<'a>(
-    mut bytes: &'a [u8],
+/// Consumes one field of `bytes`. Returns its index in the shape, and its value; `None` if it is unknown.
+pub(super) fn next_value<'a>(
+    bytes: &mut &'a [u8],
     shape: &'static Shape,
-) -> Result<Vec<(usize, Wire<'a>)>, Failure> {
-    let mut values = Vec::new();
-    while !bytes.is_empty() {
-        let key = decode_varint(&mut bytes).map_err(|_| Malformed)?;
-        let wire = match key & 7 {
-            0 => Wire::Number(decode_varint(&mut bytes).map_err(|_| Malformed)?),
-            2 => {
-                let len = decode_varint(&mut bytes).map_err(|_| Malformed)?;
-                let len = usize::try_from(len).map_err(|_| Malformed)?;
-                let (inside, rest) = bytes.split_at_checked(len).ok_or(Malformed)?;
-                bytes = rest;
-                Wire::Bytes(inside)
-            }
-            fixed @ (1 | 5) => {
-                let len = if fixed == 1 { 8 } else { 4 };
-                if bytes.len() < len {
-                    return Err(Malformed);
-                }
-                bytes.advance(len);
-                continue;
-            }
-            _ => return Err(Malformed),
-        };
-        if let Ok(at) = shape.fields.binary_search_by_key(&(key >> 3), |f| u64::from(f.number)) {
-            values.push((at, wire));
+) -> Result<Option<(usize, Wire<'a>)>, Failure> {
+    let key = decode_varint(bytes).map_err(|_| Malformed)?;
+    let wire = match key & 7 {
+        0 => Wire::Number(decode_varint(bytes).map_err(|_| Malformed)?),
+        2 => {
+            let len = decode_varint(bytes).map_err(|_| Malformed)?;
+            let len = usize::try_from(len).map_err(|_| Malformed)?;
+            Wire::Bytes(bytes.split_off(..len).ok_or(Malformed)?)
         }
-    }
-    // Usually sorted already: encoders write fields in this order.
-    values.sort_by_key(|value| value.0);
-    Ok(values)
+        fixed @ (1 | 5) => {
+            bytes.split_off(..if fixed == 1 { 8 } else { 4 }).ok_or(Malformed)?;
+            return Ok(None);
+        }
+        _ => return Err(Malformed),
+    };
+    Ok(place(shape, key).map(|at| (at, wire)))
+}
+
+/// The index in the shape of the field with this protobuf key.
+pub(super) fn place(shape: &Shape, key: u64) -> Option<usize> {
+    shape.fields.binary_search_by_key(&(key >> 3), |field| u64::from(field.number)).ok()
 }
 
 fn is_zero(value: Wire<'_>, field: &Field) -> bool {
@@ -107,40 +153,6 @@ fn is_zero(value: Wire<'_>, field: &Field) -> bool {
         Wire::Number(number) => number == 0,
         Wire::Bytes(bytes) => bytes.is_empty() && !matches!(field.kind, Kind::Message(_)),
     }
-}
-
-fn list(
-    values: &[(usize, Wire<'_>)],
-    field: &'static Field,
-    encoding: Encoding,
-    out: &mut BytesMut,
-) -> Result<(), Failure> {
-    out.put_u8(b'[');
-    let mut first = true;
-    let mut comma = |out: &mut BytesMut| {
-        if !std::mem::take(&mut first) {
-            out.put_u8(b',');
-        }
-    };
-    let scalar = !matches!(field.kind, Kind::Message(_) | Kind::String | Kind::Bytes);
-    for value in values {
-        match value.1 {
-            // Lists of numbers are packed.
-            Wire::Bytes(mut packed) if scalar => {
-                while !packed.is_empty() {
-                    let number = decode_varint(&mut packed).map_err(|_| Malformed)?;
-                    comma(out);
-                    one(Wire::Number(number), field, encoding, out)?;
-                }
-            }
-            value => {
-                comma(out);
-                one(value, field, encoding, out)?;
-            }
-        }
-    }
-    out.put_u8(b']');
-    Ok(())
 }
 
 fn one(

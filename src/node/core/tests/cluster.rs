@@ -8,7 +8,7 @@ use crate::auth::{Command, Hash, Refusal};
 use crate::cluster::Members;
 use crate::keys::KeyRange;
 use crate::peer;
-use crate::request::Slice;
+use crate::request::{Slice, SliceOutput};
 
 /// Runs three members, each until its `client` has completed. The client gets the member's number.
 fn run_cluster<F: Future<Output = ()> + 'static>(
@@ -84,7 +84,8 @@ fn each_member_reads_long_ranges_for_its_clients() {
         let (mut keys, mut rows) = (KeyRange::all(), 0);
         loop {
             let (request, at) = (Arc::clone(&long.request), *long.pin);
-            let slice = Slice { request, at, keys, rows_max: usize::MAX, encodes: true };
+            let slice =
+                Slice { request, at, keys, rows_max: usize::MAX, output: SliceOutput::Encoded };
             let reply = answered(&queue, Request::Slice(Box::new(slice))).await.reply;
             let Reply::Slice(slice) = reply else { panic!("a slice") };
             rows += slice.rows as i64;

@@ -1,0 +1,200 @@
+//! Sorts a range of any size in bounded memory, by reading it repeatedly at its pinned revision.
+//!
+//! A first pass divides the range into chunks of about 1 MiB, and records the first row of each in the requested order.
+//! Each further pass fills a window with the rows that follow those already returned. It visits the chunks in the order
+//! of their first rows, and stops at the first one that cannot contribute:
+//!
+//! ```text
+//! chunks, in key order   [5 9]  [1 3]  [2 8]      a window of 2 rows
+//! pass 1                          x      x        1 2
+//! pass 2                   x      x      x        3 5
+//! pass 3                   x      x      x        8 9     [1 3] is found empty, and dropped
+//! ```
+//!
+//! If the order follows or reverses that of the keys, each chunk is visited about three times, whatever the size of the
+//! range. In a random order each pass visits all chunks, but copies only candidates for the window.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::BytesMut;
+use cored_proto::mvccpb::KeyValue;
+
+use super::long::{Measured, Reader};
+use super::status::Status;
+use crate::keys::KeyRange;
+use crate::request::{Between, Error, SliceOutput};
+use crate::shard::{SLICE_BYTES, encode_kvs};
+use crate::txn::{ROW_BYTES, RowOrder, row_bytes, version_of};
+
+/// The window has this size even if no further memory is free. The caller reserves it. Small in tests.
+pub(super) const WINDOW_BYTES_MIN: usize = if cfg!(test) { 256 << 10 } else { 4 << 20 };
+
+/// The window grows to this size while memory is free. Small in tests.
+const WINDOW_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
+
+/// Memory for the list of chunks, which suffices for about 5 GB of rows with short keys. The last chunk has all the rest of
+/// the range, which costs only time. Small in tests.
+const CHUNKS_BYTES_MAX: usize = if cfg!(test) { 100 << 10 } else { 2 << 20 };
+
+/// The rows of a sorted range that were not returned yet.
+#[derive(Clone)]
+pub(super) struct Sorter {
+    order: RowOrder,
+    /// The chunks that may have such rows, by their first row.
+    chunks: BTreeMap<Row, KeyRange>,
+    /// The next rows.
+    window: BTreeSet<Row>,
+    /// The last row that was in the window.
+    last: Option<KeyValue>,
+    /// Number of rows of the response that follow `last`.
+    rows_left: usize,
+}
+
+/// A row that is ordered as the client requested.
+#[derive(Clone)]
+struct Row {
+    kv: KeyValue,
+    order: RowOrder,
+}
+
+impl Sorter {
+    /// Makes the first pass over `keys`, to return at most `limit` rows. `rows_bytes` of the result ignores `limit`.
+    ///
+    /// # Errors
+    /// As [`Reader::slice`].
+    pub(super) async fn new(
+        reader: &Reader,
+        keys: KeyRange,
+        limit: usize,
+    ) -> Result<(Sorter, Measured), Status> {
+        let order = RowOrder::of(reader.request());
+        let (mut count, mut rows, mut rows_bytes) = (0, 0, 0);
+        let (mut chunks, mut chunks_bytes) = (BTreeMap::new(), 0);
+        // The first row and the first key of the chunk that is being read.
+        let mut chunk: Option<(Row, Vec<u8>)> = None;
+        let mut rest = Some(keys.clone());
+        while let Some(start) = rest.as_ref().map(|rest| rest.start.clone()) {
+            let mut sliced =
+                reader.slice(&mut rest, 1, SliceOutput::Sorted(Between::default())).await?;
+            count += sliced.keys as i64;
+            rows += sliced.rows;
+            rows_bytes += sliced.bytes;
+            let Some(first) = sliced.sorted.pop().map(|kv| Row { kv, order }) else { continue };
+            let (first, start) = match chunk.take() {
+                Some((earlier, start)) => (earlier.min(first), start),
+                None => (first, start),
+            };
+            chunks_bytes += first.bytes() + ROW_BYTES + 2 * start.len();
+            match &rest {
+                Some(rest) if chunks_bytes <= CHUNKS_BYTES_MAX => {
+                    chunks.insert(first, KeyRange { start, end: Some(rest.start.clone()) });
+                }
+                _ => chunk = Some((first, start)),
+            }
+        }
+        chunks.extend(chunk.map(|(first, start)| (first, KeyRange { start, end: keys.end })));
+        let (window, rows_left) = (BTreeSet::new(), rows.min(limit));
+        let sorter = Sorter { order, chunks, window, last: None, rows_left };
+        Ok((sorter, Measured { count, more: rows > limit, rows_bytes }))
+    }
+
+    /// Returns the next rows, as encoded `kvs` fields; `None` after the last.
+    ///
+    /// # Errors
+    /// As [`Reader::slice`].
+    pub(super) async fn next(&mut self, reader: &mut Reader) -> Result<Option<BytesMut>, Status> {
+        if self.window.is_empty() {
+            if self.rows_left == 0 {
+                return Ok(None);
+            }
+            self.fill_window(reader).await?;
+        } else {
+            // A fast client must not get the whole window in one turn.
+            futures_lite::future::yield_now().await;
+        }
+        reader.held.taken();
+        let mut kvs = BytesMut::new();
+        while kvs.len() < SLICE_BYTES
+            && let Some(Row { mut kv, .. }) = self.window.pop_first()
+        {
+            if reader.request().keys_only {
+                kv.value.clear();
+            }
+            encode_kvs(&[kv], &mut kvs);
+        }
+        Ok(Some(kvs))
+    }
+
+    /// Makes one pass. The window gets at least one row, however large that is.
+    async fn fill_window(&mut self, reader: &mut Reader) -> Result<(), Status> {
+        let (mut bytes, mut bytes_max) = (0, WINDOW_BYTES_MIN);
+        // The first row that is known not to fit.
+        let mut excluded: Option<Row> = None;
+        let mut finished = Vec::new();
+        for (first, keys) in &self.chunks {
+            if excluded.as_ref().is_some_and(|excluded| excluded <= first) {
+                break;
+            }
+            let (mut rest, mut rows) = (Some(keys.clone()), 0);
+            while rest.is_some() {
+                let before = excluded.as_ref().map(|row| row.kv.clone());
+                let output = SliceOutput::Sorted(Between { after: self.last.clone(), before });
+                let sliced = reader.slice(&mut rest, self.rows_left, output).await?;
+                rows += sliced.rows;
+                for kv in sliced.sorted {
+                    let row = Row { kv, order: self.order };
+                    bytes += row.bytes();
+                    self.window.insert(row);
+                }
+                if bytes > bytes_max
+                    && bytes_max < WINDOW_BYTES_MAX
+                    && reader.held.try_grow_to(2 * bytes_max)
+                {
+                    bytes_max *= 2;
+                }
+                while self.window.len() > if bytes > bytes_max { 1 } else { self.rows_left } {
+                    excluded = self.window.pop_last();
+                    bytes -= excluded.as_ref().map_or(0, Row::bytes);
+                }
+            }
+            if rows == 0 {
+                finished.push(first.clone());
+            }
+        }
+        for first in &finished {
+            self.chunks.remove(first);
+        }
+        // The first pass has counted the rows, and a pinned revision does not change.
+        let last = self.window.last().ok_or(Error::Corrupt)?;
+        self.last = Some(last.kv.clone());
+        self.rows_left -= self.window.len();
+        Ok(())
+    }
+}
+
+impl Row {
+    fn bytes(&self) -> usize {
+        row_bytes(&version_of(&self.kv))
+    }
+}
+
+impl Ord for Row {
+    fn cmp(&self, other: &Row) -> Ordering {
+        self.order.compare(&version_of(&self.kv), &version_of(&other.kv))
+    }
+}
+
+impl PartialOrd for Row {
+    fn partial_cmp(&self, other: &Row) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Row {
+    fn eq(&self, other: &Row) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Row {}
