@@ -1,5 +1,5 @@
 //! `coredctl archive` follows a source, and every revision of it can be restored: with the same revision, the same HashKV
-//! and its leases. The source is cored, and also an etcd, if there is one: `CORED_TEST_ETCD=/path/to/etcd`, or the one
+//! and its leases. The source is cored, and with `--ignored` an etcd: `CORED_TEST_ETCD=/path/to/etcd`, or the one
 //! that `tests/clients/run` has built.
 
 mod common;
@@ -141,9 +141,9 @@ fn every_moment_of_cored_can_be_restored() {
 }
 
 #[test]
+#[ignore = "needs an etcd"]
 fn every_moment_of_etcd_can_be_restored() {
-    let Some(binary) = common::etcd() else { return };
-    every_moment_can_be_restored(Place { binary, ..Place::new() });
+    every_moment_can_be_restored(Place { binary: common::etcd(), ..Place::new() });
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! `coredctl make-mirror --exact` keeps a copy at the same revisions, and the copy takes over. The copy is an etcd, if there
-//! is one: `CORED_TEST_ETCD=/path/to/etcd`, or the one that `tests/clients/run` has built, with `etcdutl` beside it.
+//! `coredctl make-mirror --exact` keeps a copy at the same revisions, and the copy takes over. With `--ignored` the copy is
+//! an etcd: `CORED_TEST_ETCD=/path/to/etcd`, or the one that `tests/clients/run` has built, with `etcdutl` beside it.
 
 mod common;
 
@@ -129,8 +129,9 @@ fn a_cored_takes_over() {
 }
 
 #[test]
+#[ignore = "needs an etcd"]
 fn an_etcd_takes_over() {
-    let Some(binary) = common::etcd() else { return };
+    let binary = common::etcd();
     let etcdutl = binary.with_file_name("etcdutl");
     a_copy_takes_over(Place { binary, ..Place::new() }, |backup, place| {
         let exported = backup.with_extension("etcd");

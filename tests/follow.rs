@@ -7,7 +7,6 @@
 
 mod common;
 
-use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -28,10 +27,7 @@ use common::{Http, Place, Server};
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 fn etcd() -> Server {
-    let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
-    let binary = std::env::var_os("CORED_TEST_ETCD").map_or_else(built, PathBuf::from);
-    assert!(binary.is_file(), "no etcd at {}: see CORED_TEST_ETCD", binary.display());
-    Server::start_in(Place { binary, ..Place::new() }, |_| ())
+    Server::start_in(Place { binary: common::etcd(), ..Place::new() }, |_| ())
 }
 
 /// Starts a cluster that follows the source, with more flags.

@@ -111,7 +111,7 @@ fn writes_continue_when_the_kernel_has_no_memory_for_them_at_first() {
         command.env("CORED_IO", "auto");
     });
     if common::stand_in() || metrics(&server).contains(THREADS[0]) {
-        return; // This machine has no io_uring.
+        return common::left_out("cored with io_uring");
     }
     server.process.kill();
     let (data, mut disk) = (server.place.data(), None);

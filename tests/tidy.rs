@@ -452,6 +452,22 @@ fn tests_that_are_named_as_proof_exist() {
 }
 
 #[test]
+fn tests_that_need_an_etcd_run_in_ci() {
+    let script = fs::read_to_string(root().join(".ci/run")).expect("a script");
+    let mut wrong = Vec::new();
+    for (path, text) in files("rs") {
+        if text.lines().any(|line| line == r#"#[ignore = "needs an etcd"]"#) {
+            let name = path.split(['/', '.']).nth(1).expect("a file in tests/");
+            let flag = format!("--test {name} ");
+            if !script.lines().any(|line| line.contains(&flag) && line.contains("--ignored")) {
+                wrong.push(format!("{path}: .ci/run has no `{flag}-- --ignored`"));
+            }
+        }
+    }
+    fail_if_any(&wrong);
+}
+
+#[test]
 fn dependencies_have_comments() {
     let mut wrong = Vec::new();
     for manifest in ["Cargo.toml", "proto/Cargo.toml", "wal/Cargo.toml", "loadgen/Cargo.toml"] {

@@ -27,7 +27,7 @@ pub mod workload;
 pub mod writers;
 
 use std::cell::Cell;
-use std::io::{BufRead, BufReader, Read, Write as _};
+use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -64,17 +64,13 @@ pub fn stand_in() -> bool {
     std::env::var_os("CORED_TEST_BINARY").is_some()
 }
 
-/// The path of an etcd for tests that also run with one: `CORED_TEST_ETCD`, or the one that `tests/clients/run` has
-/// built. Without one, such a test is left out, and says so.
-pub fn etcd() -> Option<PathBuf> {
+/// The path of an etcd: `CORED_TEST_ETCD`, or the one that `tests/clients/run` has built. Panics if there is none, so a test
+/// that calls this has `#[ignore = "needs an etcd"]`, and `.ci/run` runs it after that build.
+pub fn etcd() -> PathBuf {
     let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
     let etcd = std::env::var_os("CORED_TEST_ETCD").map_or_else(built, PathBuf::from);
-    let found = etcd.is_file().then_some(etcd);
-    if found.is_none() {
-        // Not by `println!`, which is shown only for tests that fail.
-        let _ = writeln!(std::io::stderr(), "left out: there is no etcd, see CORED_TEST_ETCD");
-    }
-    found
+    assert!(etcd.is_file(), "no etcd at {}: see CORED_TEST_ETCD", etcd.display());
+    etcd
 }
 
 /// A number from the environment, or `default`. It can make a test run longer.

@@ -25,7 +25,7 @@ mod pair;
 mod requests;
 mod spelling;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use client::Protocol;
@@ -50,7 +50,7 @@ fn json_gateway() {
 }
 
 fn compare_with_etcd(protocol: Protocol, requests: usize) {
-    let runner = Runner { etcd: etcd(), protocol };
+    let runner = Runner { etcd: common::etcd(), protocol };
     if let Ok(text) = std::env::var("CORED_SAME_STEPS") {
         let (seed, steps) = text.split_once(':').expect("seed:step,step,..");
         let number = |text: &str| text.parse::<u64>().expect("a number");
@@ -73,14 +73,6 @@ fn compare_with_etcd(protocol: Protocol, requests: usize) {
         }
     }
     println!("{asked} requests by {protocol:?}, no difference");
-}
-
-/// The path of the etcd to compare with.
-fn etcd() -> PathBuf {
-    let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
-    let etcd = std::env::var_os("CORED_TEST_ETCD").map_or_else(built, PathBuf::from);
-    assert!(etcd.is_file(), "no etcd at {}: see CORED_TEST_ETCD", etcd.display());
-    etcd
 }
 
 /// The result of some steps.
