@@ -12,6 +12,7 @@ pub mod config;
 pub mod keys;
 pub mod metrics;
 pub mod release;
+pub mod sizes;
 
 pub mod redo;
 

@@ -120,6 +120,20 @@ fn flags(command: &mut Command, backup: &Path, place: &Place) {
 }
 
 #[test]
+fn a_value_above_the_default_limit_of_the_client_is_mirrored() {
+    let start = || Server::start_with(|command| _ = command.arg("--max-request-bytes=33554432"));
+    let (source, copy) = (start(), start());
+    let value = vec![7; 20 << 20].into();
+    let request = pb::PutRequest { key: "large".into(), value, ..<_>::default() };
+    let _: pb::PutResponse = call(&source, "KV/Put", &request);
+    let endpoint = format!("--endpoints=127.0.0.1:{}", source.place.client);
+    let to = format!("127.0.0.1:{}", copy.place.client);
+    let mirror = ["make-mirror", "--exact", "--take-over", "--command-timeout=30s", &endpoint, &to];
+    run(coredctl().args(mirror));
+    assert_eq!(hash(&copy), hash(&source));
+}
+
+#[test]
 fn a_cored_takes_over() {
     a_copy_takes_over(Place::new(), |backup, place| {
         let mut restore = coredctl();

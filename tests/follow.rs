@@ -328,3 +328,37 @@ fn a_standby_answers_reads_and_serves_when_the_source_is_lost() {
     assert_eq!(end, Ok(newest + 1));
     assert_eq!(watched.join().expect("the watcher ends"), [second, newest, newest + 1]);
 }
+
+/// The values exceed the segments of the log, the memory of a core for responses, and the followers' own limit on requests.
+#[test]
+fn values_above_the_default_limit_are_followed_and_survive_a_restart() {
+    const BYTES: usize = 33 << 20;
+    let source = Server::start_with(|command| _ = command.arg("--max-request-bytes=2147483648"));
+    let put = |port, byte: u8| {
+        let value = vec![byte; BYTES].into();
+        let put = pb::PutRequest { key: vec![byte].into(), value, ..<_>::default() };
+        let put = unary::<pb::PutResponse>(port, "/etcdserverpb.KV/Put", &put);
+        put.expect("written").header.expect("a header").revision
+    };
+    let assert_has = |port, byte: u8| {
+        let range = pb::RangeRequest { key: vec![byte].into(), ..<_>::default() };
+        let range = unary::<pb::RangeResponse>(port, "/etcdserverpb.KV/Range", &range);
+        assert!(range.expect("read").kvs[0].value == vec![byte; BYTES]);
+    };
+    // One value arrives in the snapshot, the other in the watch.
+    put(source.place.client, b'a');
+    let mut cluster = followers(&source, 3, &[]);
+    let last = put(source.place.client, b'b');
+    wait_until("it has caught up", || {
+        command(&cluster, "GET", "/debug/follow")["revision"] == last
+    });
+    assert_has(cluster.ports()[0], b'b');
+    assert_eq!(command(&cluster, "POST", "/debug/take-over")["follows"], false);
+    cluster.members[0].process.kill();
+    cluster.start_again(0);
+    cluster.wait_ready(0);
+    for port in cluster.ports() {
+        assert_has(port, b'a');
+        assert_has(port, b'b');
+    }
+}

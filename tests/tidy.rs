@@ -22,7 +22,7 @@ const LONG: &[(&str, &str)] = &[(
 /// The modules of `src/` in layers, from bottom to top. A module uses only modules of its own and
 /// of lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["config", "keys", "metrics", "release"],
+    &["config", "keys", "metrics", "release", "sizes"],
     &["redo"],
     &["mvcc", "lease", "auth", "watch", "cluster"],
     &["lane"],

@@ -23,10 +23,13 @@ use crate::keys::KeyRange;
 use crate::request::{
     LongRange, RangeReply, ReadLimits, Reply, Request, Slice, SliceOutput, Sliced,
 };
-use crate::txn;
+use crate::{sizes, txn};
 
 /// The longest message that clients accept.
-pub(super) const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
+pub(super) const MESSAGE_BYTES_MAX: u64 = sizes::MESSAGE_BYTES_MAX as u64;
+
+/// Reserved for a range that has a large row, so that a core sends at most five such rows at a time.
+const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
 
 /// Longest time to receive an answer. Until its end, the store cannot remove the versions that are in the answer.
 const TAKEN_WITHIN: Duration = Duration::from_secs(3600);
@@ -82,6 +85,8 @@ pub(super) struct Reader {
     queue: Rc<RequestQueue>,
     range: LongRange,
     pub(super) held: Held,
+    /// Whether `held` has [`LARGE_ROW_RESERVATION_BYTES`].
+    allows_large_rows: bool,
     began: Instant,
 }
 
@@ -125,7 +130,13 @@ impl Rows {
             _ => usize::MAX,
         };
         let keys = Some(KeyRange::from_request(&request.key, &request.range_end));
-        let reader = Reader { queue: Rc::clone(queue), range, held, began: Instant::now() };
+        let reader = Reader {
+            queue: Rc::clone(queue),
+            range,
+            held,
+            allows_large_rows: false,
+            began: Instant::now(),
+        };
         Rows { reader, rest: Rest { keys, rows }, sorter: None }
     }
 
@@ -139,7 +150,7 @@ impl Rows {
     /// # Errors
     /// Those of the engine; [`Status::RESPONSE_TOO_LARGE`] if the rows are too long for one message.
     pub(super) async fn measure(&mut self, lengths: bool) -> Result<Measured, Status> {
-        let LongRange { request, count, .. } = &self.reader.range;
+        let (request, count) = (self.reader.request(), self.reader.range.count);
         if sorts(request) {
             return self.measure_sorted(lengths).await;
         }
@@ -166,7 +177,7 @@ impl Rows {
 
     async fn measure_sorted(&mut self, lengths: bool) -> Result<Measured, Status> {
         let keys = self.rest.keys.clone().expect("a sorted range is read by its sorter");
-        let (sorter, mut measured) = Sorter::new(&self.reader, keys, self.rest.rows).await?;
+        let (sorter, mut measured) = Sorter::new(&mut self.reader, keys, self.rest.rows).await?;
         if lengths && measured.more {
             // Only sorting tells which rows are within the limit.
             let mut trial = sorter.clone();
@@ -233,12 +244,13 @@ impl Reader {
         &self.range.request
     }
 
-    /// Reads the first slice of `rest`, and advances `rest`, which becomes `None` at the end of the range.
+    /// Reads the first slice of `rest`, and advances `rest`, which becomes `None` at the end of the range. The slice can be
+    /// empty although the range has more rows.
     ///
     /// # Errors
-    /// Those of the engine; [`Status::TIMEOUT`].
+    /// Those of the engine and of [`Account::hold`]; [`Status::TIMEOUT`].
     pub(super) async fn slice(
-        &self,
+        &mut self,
         rest: &mut Option<KeyRange>,
         rows_max: usize,
         output: SliceOutput,
@@ -250,13 +262,19 @@ impl Reader {
         self.held.taken();
         let LongRange { request, pin, .. } = &self.range;
         let (request, end) = (Arc::clone(request), keys.end.clone());
-        let slice = Slice { request, at: **pin, keys, rows_max, output };
+        let allows_large_rows = self.allows_large_rows;
+        let slice = Slice { request, at: **pin, keys, rows_max, output, allows_large_rows };
         // The revision was confirmed when it was pinned, so this member can read it under any leader.
         let slice = Request::Slice(Box::new(slice));
         let answer = self.queue.ask_any_leader(Permit::MEMBER, slice).await?;
         let Reply::Slice(mut sliced) = answer.reply else {
             unreachable!("a slice is answered as one")
         };
+        if sliced.has_large_row {
+            self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await?;
+            self.allows_large_rows = true;
+            return Ok(Sliced::default());
+        }
         let next = sliced.next.take().filter(|next| end.as_ref().is_none_or(|end| next < end));
         *rest = next.map(|start| KeyRange { start, end });
         Ok(sliced)

@@ -41,10 +41,6 @@ const SMALL_PARTS: usize = 1 << 16;
 /// A connection that has reserved more than this part of the memory waits for its own client, not for those of others.
 const LARGE_PARTS: usize = 16;
 
-/// Most bytes of the requests that wait for memory. No connection may have more of them than the others leave; further
-/// requests are refused.
-const WAITING_BYTES_MAX: usize = 256 << 20;
-
 /// The memory of a core.
 pub struct Memory(Rc<Shared>);
 
@@ -54,6 +50,7 @@ struct Shared {
     used: Cell<usize>,
     /// Bytes of the requests that wait.
     waiting_bytes: Cell<usize>,
+    waiting_bytes_max: usize,
     /// What the others must leave for requests that were overtaken long enough.
     kept: Cell<usize>,
     /// While fewer bytes are free, no waiting request can be served. So the queue need not be searched for one.
@@ -124,14 +121,16 @@ pub struct Held {
 
 impl Memory {
     /// The memory of a core, with `bytes_max` bytes. While others wait for it, a client must
-    /// receive a quarter of each answer in `timeout`.
+    /// receive a quarter of each answer in `timeout`. The requests that wait may have `waiting_bytes_max` bytes, and those
+    /// of one connection no more than the others leave; further requests are rejected.
     #[must_use]
-    pub fn new(bytes_max: usize, timeout: Duration) -> Memory {
+    pub fn new(bytes_max: usize, waiting_bytes_max: usize, timeout: Duration) -> Memory {
         Memory(Rc::new(Shared {
             bytes_max,
             round_time: timeout / ROUNDS_MAX,
             used: Cell::new(0),
             waiting_bytes: Cell::new(0),
+            waiting_bytes_max,
             kept: Cell::new(0),
             least: Cell::new(usize::MAX),
             queue: RefCell::default(),
@@ -346,7 +345,7 @@ struct Waits<'a> {
 impl Waits<'_> {
     fn new(client: &Rc<Client>, request_bytes: usize) -> Result<Waits<'_>, Status> {
         let (own, all) = (&client.waiting_bytes, &client.memory.waiting_bytes);
-        if own.get() + request_bytes > WAITING_BYTES_MAX - all.get() {
+        if own.get() + request_bytes > client.memory.waiting_bytes_max - all.get() {
             return Err(Status::TOO_MANY_REQUESTS);
         }
         own.set(own.get() + request_bytes);
@@ -407,6 +406,19 @@ impl Held {
             self.resize(bytes);
         }
         fits
+    }
+
+    /// Grows the reservation to at least `bytes`. It is released while this waits, so that two cannot wait for each other.
+    ///
+    /// # Errors
+    /// As [`Account::hold`].
+    pub async fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
+        if !self.try_grow_to(bytes) {
+            let (account, before) = (Account(self.client.clone()), self.bytes);
+            *self = Held::default();
+            *self = account.hold(bytes, before).await?;
+        }
+        Ok(())
     }
 
     /// Called when the answer is ready and is being sent. Sets its real length.

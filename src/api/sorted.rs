@@ -64,7 +64,7 @@ impl Sorter {
     /// # Errors
     /// As [`Reader::slice`].
     pub(super) async fn new(
-        reader: &Reader,
+        reader: &mut Reader,
         keys: KeyRange,
         limit: usize,
     ) -> Result<(Sorter, Measured), Status> {

@@ -424,7 +424,7 @@ fn a_keepalive_that_the_engine_refuses_ends_its_stream() {
 #[test]
 fn lists_of_any_length_wait_for_memory() {
     let mut world = World::new();
-    let memory = Memory::new(2 * ReadLimits::RANGE.bytes, Duration::MAX);
+    let memory = Memory::new(2 * ReadLimits::RANGE.bytes, 256 << 20, Duration::MAX);
     for path in [
         "etcdserverpb.Lease/LeaseLeases",
         "etcdserverpb.Auth/UserList",

@@ -230,8 +230,16 @@ impl Stream {
     /// # Errors
     /// [`Error`], with the status of the call.
     pub async fn only_encoded(&mut self, message: &[u8], bytes_max: usize) -> Result<Bytes, Error> {
-        self.0.accept(bytes_max);
         self.send_encoded(message, true);
+        self.resume_only(bytes_max).await
+    }
+
+    /// Continues [`Stream::only_encoded`] with a higher limit, after it has returned [`Error::TooLong`].
+    ///
+    /// # Errors
+    /// [`Error`], with the status of the call.
+    pub async fn resume_only(&mut self, bytes_max: usize) -> Result<Bytes, Error> {
+        self.0.accept(bytes_max);
         Ok(self.0.only().await?)
     }
 

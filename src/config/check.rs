@@ -12,6 +12,7 @@ use super::read::{Note, Values};
 use super::tls::{self, Tls};
 use super::url::{self, Url};
 use super::{AuthToken, Config, Error, Io, JwtOptions, Level, Retention, go, log, table, value};
+use crate::sizes;
 
 /// The value of `--quota-backend-bytes 0`.
 const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
@@ -21,9 +22,6 @@ const QUOTA_RECOMMENDED_MAX_BYTES: i64 = 8 << 30;
 
 /// Above this etcd logs a warning.
 const REQUEST_BYTES_RECOMMENDED_MAX: u64 = 10 << 20;
-
-/// Upper limit of `--max-request-bytes`: a segment of the log must have space for several records of this size.
-const REQUEST_BYTES_MAX: u64 = 16 << 20;
 
 /// Upper limit of `--self-signed-cert-validity`: a certificate cannot end after the year 9999.
 const YEARS_MAX: u64 = 7900;
@@ -94,7 +92,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
     client_urls().for_each(|url| warn_of_unused(&client_tls, url, &UNUSED_BY_CLIENTS, notes));
     warn(values, initial_cluster.len(), notes);
     let quota_bytes = quota(values, notes);
-    let max_request_bytes = within(values, "max-request-bytes", 0, REQUEST_BYTES_MAX)?;
+    let max_request_bytes = max_request_bytes(values, notes);
     let max_txn_ops = count(values, "max-txn-ops");
     let streams = match count(values, "max-concurrent-streams") {
         0 => u32::MAX.into(),
@@ -135,7 +133,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         joins: values.text("initial-cluster-state") == "existing",
         force_new_cluster: flag(values, "force-new-cluster"),
         cluster_token: values.text("initial-cluster-token").to_owned(),
-        max_request_bytes: usize::try_from(max_request_bytes).expect("at most 16 MiB"),
+        max_request_bytes,
         max_txn_ops: usize::try_from(max_txn_ops).unwrap_or(usize::MAX),
         max_concurrent_streams: u32::try_from(streams).expect("just limited"),
         quota_bytes,
@@ -404,13 +402,6 @@ fn warn(values: &Values, members: usize, notes: &mut Vec<Note>) {
     let mut warn = |text, key, value: &str| {
         notes.push(Note { level: Level::Warn, text, key, value: value.to_owned() });
     };
-    if count(values, "max-request-bytes") > REQUEST_BYTES_RECOMMENDED_MAX {
-        warn(
-            "exceeded recommended request limit",
-            "max-request-bytes",
-            values.text("max-request-bytes"),
-        );
-    }
     if !matches!(values.text("metrics"), "basic" | "extensive") {
         warn("unknown value, showing basic metrics", "metrics", values.text("metrics"));
     }
@@ -468,4 +459,20 @@ fn within(values: &Values, flag: &'static str, min: u64, max: u64) -> Result<u64
     } else {
         Err(Error::Bounds { flag, value, min, max })
     }
+}
+
+/// Any value of `--max-request-bytes` is accepted, as in etcd.
+fn max_request_bytes(values: &Values, notes: &mut Vec<Note>) -> usize {
+    let key = "max-request-bytes";
+    let mut warn = |text| {
+        notes.push(Note { level: Level::Warn, text, key, value: values.text(key).to_owned() });
+    };
+    let bytes = count(values, key);
+    if bytes > REQUEST_BYTES_RECOMMENDED_MAX {
+        warn("exceeded recommended request limit");
+    }
+    if bytes > sizes::REQUEST_BYTES_MAX as u64 {
+        warn("requests above 512 MiB are rejected, because they cannot be replicated");
+    }
+    bytes.min(sizes::REQUEST_BYTES_MAX as u64) as usize
 }

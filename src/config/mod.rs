@@ -84,7 +84,7 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// `--initial-cluster-token`.
     pub cluster_token: String,
-    /// `--max-request-bytes`.
+    /// `--max-request-bytes`, at most [`REQUEST_BYTES_MAX`](crate::sizes::REQUEST_BYTES_MAX).
     pub max_request_bytes: usize,
     /// `--max-txn-ops`.
     pub max_txn_ops: usize,

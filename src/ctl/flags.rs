@@ -200,7 +200,11 @@ impl Context {
                 seconds(flags.keepalive_timeout, "keepalive-timeout", 6)?,
             ),
             send_bytes_max: bytes(flags.max_request_bytes, "max-request-bytes", SEND_BYTES_MAX)?,
-            receive_bytes_max: bytes(flags.max_recv_bytes, "max-recv-bytes", i32::MAX as usize)?,
+            receive_bytes_max: bytes(
+                flags.max_recv_bytes,
+                "max-recv-bytes",
+                cored::sizes::MESSAGE_BYTES_MAX,
+            )?,
         })
     }
 }

@@ -107,6 +107,8 @@ impl MakeMirror {
             endpoints,
             login: login(self.dest_user.take(), self.dest_password.take(), prompt)?,
             token: None,
+            // The source has accepted these values; only the destination may reject them.
+            send_bytes_max: cored::sizes::MESSAGE_BYTES_MAX,
             ..source.settings().clone()
         });
         if self.exact {

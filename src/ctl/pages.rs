@@ -6,6 +6,9 @@ use cored_proto::mvccpb::KeyValue;
 
 use crate::client::{Client, Error};
 
+/// The gRPC code for a response that is too large.
+const RESOURCE_EXHAUSTED: u32 = 8;
+
 /// Keys of a part without values.
 const KEYS: i64 = 1000;
 
@@ -41,7 +44,18 @@ impl<'a> Pages<'a> {
     /// Also if the revision was compacted in the meantime.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         while self.rest.is_empty() && self.has_more {
-            let answer = self.client.call(&self.request).await?;
+            let answer = match self.client.call(&self.request).await {
+                // With large values, a page can exceed the size of a message or take too long.
+                Err(
+                    Error::TooLong { .. }
+                    | Error::Deadline { last: None }
+                    | Error::Status { code: RESOURCE_EXHAUSTED, .. },
+                ) if self.request.limit > 1 => {
+                    self.request.limit = (self.request.limit / 10).max(1);
+                    continue;
+                }
+                answer => answer?,
+            };
             if self.revision == 0 {
                 self.revision = answer.header.unwrap_or_default().revision;
                 self.request.revision = self.revision;

@@ -14,18 +14,19 @@ use tokio::time::timeout;
 use crate::api::Caller;
 use crate::api::status::{Code, Status};
 use crate::client::{Client, Error, Settings, Stream, UNAVAILABLE};
+use crate::sizes::MESSAGE_BYTES_MAX;
 
 /// Messages of a streaming call that wait, in each direction.
 pub(super) const MESSAGES_MAX: usize = 16;
 
-/// Largest answer to a call that changes something.
-const WRITTEN_BYTES_MAX: usize = 16 << 20;
+/// A response to a write cannot be requested again, so it cannot wait for memory. Up to this size it needs none.
+const WRITTEN_BYTES: usize = 16 << 20;
 
 /// Answers up to this length need no other memory than that which the caller has reserved.
 const SHORT_BYTES: usize = 1 << 20;
 
-/// The memory that all longer answers share. One answer can have all of it; the others wait. Also the largest message of a
-/// stream.
+/// The memory that all longer answers share. One answer can have all of it; the others wait. An even larger one takes
+/// all of it.
 const LONG_BYTES: usize = 256 << 20;
 
 /// A stream ends when its client has taken no message for this time, although some wait. Unread messages use up what the
@@ -112,16 +113,24 @@ async fn only(
     is_read: bool,
     long: &Arc<Semaphore>,
 ) -> Result<Bytes, Error> {
-    let (mut bytes_max, mut memory) = (if is_read { SHORT_BYTES } else { WRITTEN_BYTES_MAX }, None);
+    let permits = |bytes: usize| bytes.min(LONG_BYTES) as u32;
+    let (mut bytes_max, mut memory) = (if is_read { SHORT_BYTES } else { WRITTEN_BYTES }, None);
     loop {
         let mut stream = source.open_with(path, metadata).await?;
-        let answer = stream.only_encoded(request, bytes_max).await;
+        let mut answer = stream.only_encoded(request, bytes_max).await;
+        if let Err(Error::TooLong { len, .. }) = answer
+            && !is_read
+            && let Ok(reserved) = Arc::clone(long).try_acquire_many_owned(permits(len))
+        {
+            memory = Some(reserved);
+            answer = stream.resume_only(len).await;
+        }
         match answer {
-            Err(Error::TooLong { len, .. }) if is_read && len <= LONG_BYTES => {
+            Err(Error::TooLong { len, .. }) if is_read && len <= MESSAGE_BYTES_MAX => {
                 drop(memory.take());
                 // Until then it may grow.
-                bytes_max = (len + len / 8).min(LONG_BYTES);
-                let reserved = Arc::clone(long).acquire_many_owned(bytes_max as u32).await;
+                bytes_max = len + len / 8;
+                let reserved = Arc::clone(long).acquire_many_owned(permits(bytes_max)).await;
                 memory = Some(reserved.expect("it is never closed"));
             }
             Err(error) => {
@@ -197,7 +206,7 @@ fn status(error: Error) -> Status {
 /// Passes calls on until the member ends. Calls whose clients may read slowly have a connection of their own, so that they
 /// delay nothing else.
 pub(super) async fn run(settings: Settings, mut calls: mpsc::UnboundedReceiver<Passed>) {
-    let settings = Settings { login: None, receive_bytes_max: LONG_BYTES, ..settings };
+    let settings = Settings { login: None, ..settings };
     let [streams, others] = [settings.clone(), settings].map(|it| Rc::new(Client::new(it)));
     let long = Arc::new(Semaphore::new(LONG_BYTES));
     while let Some(call) = calls.recv().await {

@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn an_answer_that_may_not_wait_for_memory_is_replaced() {
-        let memory = Memory::new(1, Duration::MAX);
+        let memory = Memory::new(1, 256 << 20, Duration::MAX);
         let (one, other) = (memory.account(), memory.account());
         block_on(async {
             let _all = one.hold(1, 0).await.expect("nothing waits");

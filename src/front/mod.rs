@@ -78,7 +78,8 @@ pub struct Limits {
     pub core_streams_max: usize,
     /// Largest message of a client: `--max-request-bytes` plus 512 KiB, as in etcd.
     pub message_bytes_max: usize,
-    /// Bytes of partly received requests, for all connections of a core together.
+    /// Bytes of partly received requests, for all connections of a core together. Requests that wait for memory may have as
+    /// many.
     pub partial_bytes_max: usize,
     /// When that limit is reached, a request that has received nothing for this time can be refused.
     pub partial_pause_max: Duration,
@@ -287,7 +288,11 @@ pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
     let Limits { partial_bytes_max, partial_pause_max, .. } = config.limits;
     let partial = budget::Budget::new(partial_bytes_max, partial_pause_max);
-    let answers = Memory::new(config.limits.answer_bytes_max, config.limits.answer_timeout);
+    let answers = Memory::new(
+        config.limits.answer_bytes_max,
+        partial_bytes_max,
+        config.limits.answer_timeout,
+    );
     let streams = http2::Streams::new(config.limits.core_streams_max);
     let methods = METHODS.iter().enumerate();
     let front = Rc::new(Front {

@@ -9,10 +9,8 @@ use crate::cluster::Members;
 use crate::config::discovery::{Discovery, Service};
 use crate::config::{Config, Url};
 use crate::dns;
+use crate::sizes::MESSAGE_BYTES_MAX;
 use crate::tls;
-
-/// Largest request to the discovery service, and largest answer.
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Why the other members cannot be found. Where etcd has the same error, the text is etcd's.
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,9 @@
 //! more                     dropped        dropped    refused     dropped
 //! ```
 //!
+//! The largest unsent message does not count against `ASKED_BYTES_MAX` and `STUCK_BYTES_MAX`, because it can
+//! exceed them by itself.
+//!
 //! The engine sends again what was dropped.
 
 use std::io::{self, Write as _};
@@ -43,7 +46,8 @@ use crate::txn::Refusal;
 const FRAME_BYTES: usize = 1 << 20;
 
 /// Longer messages are not sent. The longest ones are log entries: the records of a turn, and one
-/// that deletes up to [`DELETED_BYTES_MAX`](crate::txn::DELETED_BYTES_MAX).
+/// that deletes up to [`DELETED_BYTES_MAX`](crate::txn::DELETED_BYTES_MAX) or writes up to
+/// [`REQUEST_BYTES_MAX`](crate::sizes::REQUEST_BYTES_MAX).
 const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
 
 /// In place of a longer answer, an error is sent. Only lists of leases, and of the keys of a lease,
@@ -58,13 +62,10 @@ const UNSENT_BYTES_MAX: usize = 8 << 20;
 /// refused. Small in tests.
 const ASKED_BYTES_MAX: usize = if cfg!(test) { UNSENT_BYTES_MAX } else { 96 << 20 };
 
-/// With this many unsent bytes, the connection ends. Only answers can be so many: a log entry is shorter. It is more than
+/// With this many unsent bytes, the connection ends. Only answers can be so many. It is more than
 /// the clients of one core can wait for, because they reserve memory for answers before they ask.
 /// Small in tests.
 const STUCK_BYTES_MAX: usize = if cfg!(test) { 24 << 20 } else { 384 << 20 };
-
-const _: () =
-    assert!(crate::txn::DELETED_BYTES_MAX < STUCK_BYTES_MAX / 2, "a log entry ends no connection");
 
 /// What a waiting message needs besides its encoding.
 const WAITING_BYTES: usize = 64;
@@ -88,6 +89,8 @@ pub(super) struct Outgoing {
     out: Vec<u8>,
     sealed: usize,
     sent: usize,
+    /// The size of the largest message since `out` was last empty; 0 if none was above [`UNSENT_BYTES_MAX`].
+    largest_bytes: usize,
     /// The offset of the last frame, as long as it takes messages.
     open: Option<usize>,
     /// The number of the newest ping, and when it was sent, if it has no answer.
@@ -125,6 +128,7 @@ impl Outgoing {
             out: Vec::new(),
             sealed: 0,
             sent: 0,
+            largest_bytes: 0,
             open: None,
             ping: (0, None),
         }
@@ -178,6 +182,7 @@ impl Outgoing {
 
     fn forget(&mut self) {
         (self.out, self.sealed, self.sent, self.open) = (Vec::new(), 0, 0, None);
+        self.largest_bytes = 0;
         self.ping.1 = None;
     }
 
@@ -225,7 +230,7 @@ impl Outgoing {
             PeerMessage::Answered { .. } => usize::MAX,
             PeerMessage::SendEntries { .. } => UNSENT_BYTES_MAX,
             PeerMessage::Raft(_, message) if !message.entries.is_empty() => UNSENT_BYTES_MAX,
-            _ => ASKED_BYTES_MAX,
+            _ => ASKED_BYTES_MAX + self.largest_bytes,
         };
         match message {
             _ if self.unsent_bytes() >= unsent_bytes_max => false,
@@ -292,7 +297,11 @@ impl Outgoing {
     /// Adds a message to the last frame. `encode` returns whether it can be sent.
     fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
         let open = *self.open.get_or_insert_with(|| frame::begin(&mut self.out));
+        let from = self.out.len();
         let can_be_sent = encode(&mut self.out);
+        if self.out.len() - from > UNSENT_BYTES_MAX {
+            self.largest_bytes = self.largest_bytes.max(self.out.len() - from);
+        }
         if self.out.len() - open > FRAME_BYTES {
             self.end_frame();
         }
@@ -333,7 +342,7 @@ impl Outgoing {
             }
         }
         self.tidy();
-        if self.unsent_bytes() > STUCK_BYTES_MAX {
+        if self.unsent_bytes() > STUCK_BYTES_MAX + self.largest_bytes {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the member does not read"));
         }
         Ok(())
@@ -342,7 +351,7 @@ impl Outgoing {
     fn tidy(&mut self) {
         if self.sent == self.out.len() {
             self.out.clear();
-            (self.sealed, self.sent) = (0, 0);
+            (self.sealed, self.sent, self.largest_bytes) = (0, 0, 0);
             if self.out.capacity() > SPARE_BYTES_MAX {
                 self.out = Vec::new();
             }

@@ -56,6 +56,8 @@ pub struct Slice {
     pub rows_max: usize,
     /// In which form to return them.
     pub output: SliceOutput,
+    /// Whether the caller has reserved memory for rows above 4 MiB; see [`Sliced::has_large_row`].
+    pub allows_large_rows: bool,
 }
 
 /// What a [`Slice`] returns of its rows.
@@ -94,6 +96,8 @@ pub struct Sliced {
     pub sorted: Vec<KeyValue>,
     /// Bytes of rows that were copied or compared.
     pub cost_bytes: usize,
+    /// A large row would have to be copied, which the slice does not allow. The other fields are then invalid.
+    pub has_large_row: bool,
     /// The first key that was not read; `None` if there can be no further key.
     pub next: Option<Vec<u8>>,
 }

@@ -18,6 +18,9 @@ use crate::watch::Event;
 /// About how many bytes of rows a slice returns.
 pub const SLICE_BYTES: usize = 256 << 10;
 
+/// A slice copies a larger row only if [`Slice::allows_large_rows`].
+const LARGE_ROW_BYTES: usize = 4 << 20;
+
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
 
@@ -187,6 +190,10 @@ impl Shard {
                     let len = version.kv_len();
                     sliced.bytes += field_bytes(len);
                     if encodes {
+                        if len > LARGE_ROW_BYTES && !slice.allows_large_rows {
+                            sliced.has_large_row = true;
+                            return false;
+                        }
                         version.put_field(KVS_TAG, len, &mut sliced.kvs);
                     }
                 }
@@ -221,6 +228,9 @@ impl Shard {
         if rows.len() > slice.rows_max {
             rows.select_nth_unstable_by(slice.rows_max, |a, b| order.compare(a, b));
             rows.truncate(slice.rows_max);
+        }
+        if !slice.allows_large_rows && rows.iter().any(|row| row.kv_len() > LARGE_ROW_BYTES) {
+            return Sliced { has_large_row: true, ..sliced };
         }
         Sliced { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
     }

@@ -45,15 +45,19 @@ const SHORT_BYTES: usize = 1 << 10;
 /// connection with very long ones may only have two or three at a time.
 const WEIGHT: usize = 8;
 
-/// The most that a request reserves, so that it always can.
-const WRITTEN_BYTES_MAX: usize = 16 << 20;
+/// No request reserves more than this by its weight.
+const WEIGHTED_BYTES_MAX: usize = 16 << 20;
+
+/// A request that is itself larger reserves its length, up to this. That is more than half of the memory of a core, which
+/// therefore writes such requests one at a time, and leaves enough for all smaller ones.
+const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
 /// About how much memory a write with a request of this length needs until it is answered.
 #[must_use]
 pub fn written(request_bytes: usize) -> usize {
     match request_bytes {
         ..=SHORT_BYTES => 0,
-        long => (WEIGHT * long).min(WRITTEN_BYTES_MAX),
+        long => (WEIGHT * long).min(WEIGHTED_BYTES_MAX).max(long).min(WRITTEN_BYTES_MAX),
     }
 }
 

@@ -37,9 +37,6 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 /// Most inputs of a stream that wait until its client has received enough. They arrive a few at a time.
 const LATER_MAX: usize = 200;
 
-/// How much longer than `--max-request-bytes` a message may be in etcd.
-const OVERHEAD_BYTES: usize = 512 << 10;
-
 /// The configuration of a hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubConfig {

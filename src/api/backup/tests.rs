@@ -105,7 +105,7 @@ fn no_more_is_read_than_a_slow_client_takes() {
 #[test]
 fn a_backup_is_being_sent_until_its_client_has_received_it() {
     let mut world = World::with_source(Some(Rc::new(Pieces::new(vec![bytes(512)]))));
-    let memory = Memory::new(1 << 20, Duration::MAX).account();
+    let memory = Memory::new(1 << 20, 256 << 20, Duration::MAX).account();
     let mut stream = world.open(PATH, Caller { memory: memory.clone(), ..Caller::default() });
     world.send(&stream, &pb::SnapshotRequest {});
     assert!(memory.is_sending() && world.serves(&stream));

@@ -434,7 +434,7 @@ fn a_slow_reader_of_a_range_holds_it_back_and_its_leaving_ends_it() {
 fn a_short_streamed_range_uses_memory_until_its_client_has_received_it() {
     let mut world = World::new();
     put(&mut world, "a", "v");
-    let memory = Memory::new(4 << 20, Duration::MAX).account();
+    let memory = Memory::new(4 << 20, 256 << 20, Duration::MAX).account();
     let caller = Caller { memory: memory.clone(), ..Caller::default() };
     let mut stream = world.open("etcdserverpb.KV/RangeStream", caller);
     world.send(&stream, &all());
@@ -467,7 +467,7 @@ fn a_streamed_range_is_refused_like_a_range() {
 #[test]
 fn a_client_that_writes_much_leaves_memory_to_the_writes_of_others() {
     let mut world = World::new();
-    let memory = Memory::new(64 << 20, Duration::MAX);
+    let memory = Memory::new(64 << 20, 256 << 20, Duration::MAX);
     let (greedy, polite) = (memory.account(), memory.account());
     let write = |world: &mut World, memory: &Account, bytes: usize| {
         let (key, value) = ("a".into(), vec![0; bytes].into());

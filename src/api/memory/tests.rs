@@ -4,6 +4,7 @@ use std::task::{Context, Poll, Waker};
 use super::*;
 
 /// With this timeout, no request waits for a whole round.
+const WAITING_BYTES_MAX: usize = 256 << 20;
 const LONG: Duration = Duration::from_secs(3600);
 
 type Wished = Pin<Box<dyn Future<Output = Result<Held, Status>>>>;
@@ -32,7 +33,7 @@ fn poll(wished: &mut Wished) -> Option<Held> {
 
 #[test]
 fn nobody_holds_more_than_is_left_for_others() {
-    let memory = Memory::new(100, LONG);
+    let memory = Memory::new(100, WAITING_BYTES_MAX, LONG);
     let (one, other) = (memory.account(), memory.account());
     let mut first: Vec<Held> = (0..4).map(|_| now(&one, 10)).collect();
     let mut more = wish(&one, 10);
@@ -53,7 +54,7 @@ fn nobody_holds_more_than_is_left_for_others() {
 
 #[test]
 fn many_connections_that_take_all_they_may_leave_some_for_a_new_one() {
-    let memory = Memory::new(1000, LONG);
+    let memory = Memory::new(1000, WAITING_BYTES_MAX, LONG);
     let greedy: Vec<Account> = (0..50).map(|_| memory.account()).collect();
     let mut held = Vec::new();
     for account in &greedy {
@@ -66,7 +67,7 @@ fn many_connections_that_take_all_they_may_leave_some_for_a_new_one() {
 
 #[test]
 fn requests_are_served_in_order_and_leave_nothing_behind() {
-    let memory = Memory::new(100, LONG);
+    let memory = Memory::new(100, WAITING_BYTES_MAX, LONG);
     let (one, other) = (memory.account(), memory.account());
     let all = now(&one, 100);
     let (mut first, gone, mut third) = (wish(&other, 60), wish(&other, 30), wish(&other, 10));
@@ -86,7 +87,7 @@ fn requests_are_served_in_order_and_leave_nothing_behind() {
 #[test]
 fn a_small_request_overtakes_a_large_one_but_not_for_ever() {
     for (timeout, overtakes) in [(LONG, true), (Duration::ZERO, false)] {
-        let memory = Memory::new(100, timeout);
+        let memory = Memory::new(100, WAITING_BYTES_MAX, timeout);
         let all = now(&memory.account(), 100);
         let mut large = wish(&memory.account(), 60);
         let mut small = wish(&memory.account(), 10);
@@ -99,7 +100,7 @@ fn a_small_request_overtakes_a_large_one_but_not_for_ever() {
 
 #[test]
 fn waiting_requests_have_a_limit_that_leaves_some_for_others() {
-    let memory = Memory::new(100, LONG);
+    let memory = Memory::new(100, WAITING_BYTES_MAX, LONG);
     let (one, other) = (memory.account(), memory.account());
     let _all = now(&one, 100);
     let waits =
@@ -117,7 +118,7 @@ fn waiting_requests_have_a_limit_that_leaves_some_for_others() {
 
 #[test]
 fn a_client_that_needs_too_long_for_a_quarter_of_an_answer_is_noticed() {
-    let account = Memory::new(100, LONG).account();
+    let account = Memory::new(100, WAITING_BYTES_MAX, LONG).account();
     let is_noticed = |rounds| (0..rounds).any(|_| account.begin_round());
     let waits = now(&account, 1);
     assert!(!account.is_sending() && !is_noticed(2 * PATIENT_ROUNDS_MAX), "it is still being made");
@@ -138,7 +139,7 @@ fn a_client_that_needs_too_long_for_a_quarter_of_an_answer_is_noticed() {
 #[test]
 fn the_client_of_a_backup_may_pause_for_longer() {
     // Each waiting request has waited for a round of this length.
-    let memory = Memory::new(100, Duration::ZERO);
+    let memory = Memory::new(100, WAITING_BYTES_MAX, Duration::ZERO);
     let account = memory.account();
     let backup = now(&account, 1).sends_backup();
     assert!(account.is_sending());
@@ -156,7 +157,7 @@ fn the_client_of_a_backup_may_pause_for_longer() {
 #[test]
 fn a_slow_client_is_noticed_earlier_while_others_get_nothing() {
     // Each waiting request has waited for a round of this length.
-    let memory = Memory::new(100, Duration::ZERO);
+    let memory = Memory::new(100, WAITING_BYTES_MAX, Duration::ZERO);
     let (slow, other) = (memory.account(), memory.account());
     let held = now(&slow, 50).sends(50);
     let more = wish(&slow, 10);
@@ -174,7 +175,7 @@ fn a_slow_client_is_noticed_earlier_while_others_get_nothing() {
 #[test]
 fn a_slow_client_is_not_closed_for_one_that_has_much_memory_itself() {
     // Each waiting request has waited for a round of this length.
-    let memory = Memory::new(1000, Duration::ZERO);
+    let memory = Memory::new(1000, WAITING_BYTES_MAX, Duration::ZERO);
     let (slow, large, small) = (memory.account(), memory.account(), memory.account());
     let _held = [now(&slow, 400).sends(400), now(&large, 200).sends(200)];
     let _waits = wish(&large, 100);
@@ -185,7 +186,7 @@ fn a_slow_client_is_not_closed_for_one_that_has_much_memory_itself() {
 
 #[test]
 fn a_slow_client_has_more_time_if_those_that_wait_have_as_much_as_it() {
-    let memory = Memory::new(1000, Duration::ZERO);
+    let memory = Memory::new(1000, WAITING_BYTES_MAX, Duration::ZERO);
     let accounts: Vec<Account> = (0..18).map(|_| memory.account()).collect();
     let _held: Vec<Held> = accounts.iter().map(|account| now(account, 50).sends(50)).collect();
     let _waits = wish(&accounts[0], 50);
@@ -195,7 +196,7 @@ fn a_slow_client_has_more_time_if_those_that_wait_have_as_much_as_it() {
 
 #[test]
 fn short_answers_never_wait_unless_the_connection_has_others() {
-    let memory = Memory::new(SMALL_PARTS, LONG);
+    let memory = Memory::new(SMALL_PARTS, WAITING_BYTES_MAX, LONG);
     let _all = now(&memory.account(), SMALL_PARTS);
     let _waits = wish(&memory.account(), 2);
     let account = memory.account();
@@ -205,7 +206,7 @@ fn short_answers_never_wait_unless_the_connection_has_others() {
 
 #[test]
 fn a_request_that_needs_less_is_found_behind_many_that_need_more() {
-    let memory = Memory::new(1000, LONG);
+    let memory = Memory::new(1000, WAITING_BYTES_MAX, LONG);
     let held = now(&memory.account(), 1000);
     let wishes = |bytes| wish(&memory.account(), bytes);
     let _large: Vec<Wished> = (0..OVERTAKEN_MAX / 2).map(|_| wishes(500)).collect();

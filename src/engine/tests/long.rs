@@ -9,7 +9,14 @@ fn read(node: &mut Node, long: &LongRange) -> Vec<(Bytes, Bytes)> {
     let mut keys = KeyRange::all();
     loop {
         let (request, at) = (Arc::clone(&long.request), *long.pin);
-        let slice = Slice { request, at, keys, rows_max: usize::MAX, output: SliceOutput::Encoded };
+        let slice = Slice {
+            request,
+            at,
+            keys,
+            rows_max: usize::MAX,
+            output: SliceOutput::Encoded,
+            allows_large_rows: true,
+        };
         let answer = node.ask(rows.len() % 2, Request::Slice(Box::new(slice)));
         let Reply::Slice(sliced) = answer.expect("a slice").reply else { panic!("a slice") };
         let kvs = pb::RangeResponse::decode(sliced.kvs.freeze()).expect("well encoded").kvs;

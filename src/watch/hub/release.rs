@@ -7,8 +7,9 @@ use bytes::Bytes;
 use super::super::response::Head;
 use super::super::watcher::{Phase, WatchOptions};
 use super::super::{Event, Matched, StreamId};
-use super::{Action, Hub, NOBODY, Now, OVERHEAD_BYTES, pb, send};
+use super::{Action, Hub, NOBODY, Now, pb, send};
 use crate::keys::Revision;
+use crate::sizes;
 
 /// About how long a response of several revisions is: clients often accept 4 MiB at most, and only a single
 /// revision can be longer than that.
@@ -122,7 +123,7 @@ impl Hub {
 
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
         let head = self.head(self.w);
-        let fragment_bytes = self.config.max_request_bytes + OVERHEAD_BYTES;
+        let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
         let mut before: Option<LastSent<'_>> = None;
         for &index in touched {
             let watcher = self.watchers.at(index);
@@ -181,7 +182,7 @@ impl Hub {
         out: &mut Vec<Action>,
     ) {
         let head = self.head(revision);
-        let fragment_bytes = self.config.max_request_bytes + OVERHEAD_BYTES;
+        let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
         let watcher = self.watchers.at(index);
         let wanted =
             |event: &&Event| event.revision >= watcher.next && watcher.wants.accepts(event);

@@ -451,7 +451,7 @@ fn filters_and_previous_values_are_each_watchers_own() {
 fn a_large_response_is_cut_into_fragments_if_the_client_can_join_them() {
     let config = HubConfig { max_request_bytes: 1000, ..HubConfig::default() };
     let mut bench = Bench::with(5, config);
-    let limit = 1000 + OVERHEAD_BYTES;
+    let limit = crate::sizes::message_bytes(1000);
     let whole = bench.live(on("a"));
     let cut = bench.live(pb::WatchCreateRequest { fragment: true, ..on("a") });
     let value = "v".repeat(limit / 2 - 100);

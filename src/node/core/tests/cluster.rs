@@ -84,8 +84,14 @@ fn each_member_reads_long_ranges_for_its_clients() {
         let (mut keys, mut rows) = (KeyRange::all(), 0);
         loop {
             let (request, at) = (Arc::clone(&long.request), *long.pin);
-            let slice =
-                Slice { request, at, keys, rows_max: usize::MAX, output: SliceOutput::Encoded };
+            let slice = Slice {
+                request,
+                at,
+                keys,
+                rows_max: usize::MAX,
+                output: SliceOutput::Encoded,
+                allows_large_rows: true,
+            };
             let reply = answered(&queue, Request::Slice(Box::new(slice))).await.reply;
             let Reply::Slice(slice) = reply else { panic!("a slice") };
             rows += slice.rows as i64;
