@@ -110,26 +110,36 @@ impl Api {
             }
             "Txn" => {
                 check::encoded_txn(&request, self.settings.max_txn_ops)?;
-                let txn: pb::TxnRequest = decode(request)?;
+                let txn: pb::TxnRequest = decode(request.clone())?;
                 if !self.has_space(cost::txn(&txn)) {
                     return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
                 }
                 check::txn(&txn, self.settings.max_txn_ops)?;
                 // An invalid token is reported before a request that is too large.
                 who.principal()?;
-                if !cost::only_reads(&txn) {
+                let only_reads = cost::only_reads(&txn);
+                if !only_reads {
                     check::size(len_bytes, self.settings.max_request_bytes)?;
                 }
                 let bytes = cost::txn_answer(&txn);
-                if is_read_here(&txn) {
-                    let held = memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
-                    let permit =
-                        self.permit_newest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
-                    return Box::pin(self.read_txn(permit, &txn, held)).await;
-                }
-                let held = memory.hold(bytes + cost::written(len_bytes), len_bytes).await?;
-                let (response, held) = self.txn(&who, txn, held).await?;
-                Ok(Response::whole(encode(&response), held))
+                let txn = if is_read_here(&txn) {
+                    txn
+                } else {
+                    let held = memory.hold(bytes + cost::written(len_bytes), len_bytes).await?;
+                    match self.txn(&who, txn, held).await {
+                        Ok((response, held)) => {
+                            return Ok(Response::whole(encode(&response), held));
+                        }
+                        // Single keys whose values are too large for one step of the engine.
+                        Err(status) if only_reads && status == Status::RESPONSE_TOO_LARGE => {
+                            decode(request)?
+                        }
+                        Err(status) => return Err(status),
+                    }
+                };
+                let held = memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                let permit = self.permit_newest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
+                Box::pin(self.read_txn(permit, &txn, held)).await
             }
             "Compact" => {
                 let compact: pb::CompactionRequest = decode(request)?;

@@ -166,6 +166,18 @@ fn large_rows_are_sorted() {
 }
 
 #[test]
+fn a_transaction_reads_single_keys_of_any_size() {
+    let mut world = World::new();
+    put(&mut world, "k", &"v".repeat(1 << 20));
+    let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
+    let mut txn = txn_of(pb::request_op::Request::RequestRange(read));
+    txn.success = vec![txn.success[0].clone(); 17];
+    let response: pb::TxnResponse = world.call("etcdserverpb.KV/Txn", &txn).expect("reads");
+    assert_eq!(response.responses.len(), 17);
+    assert_eq!(only_range(response).kvs[0].value.len(), 1 << 20);
+}
+
+#[test]
 fn a_serializable_transaction_needs_no_leader() {
     let mut world = World::new();
     put(&mut world, "a", "1");
