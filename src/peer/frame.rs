@@ -20,6 +20,9 @@ pub(super) const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 /// Size of the receive buffer, as long as no frame is larger.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// The buffer grows by at most this much at a time.
+const GROWTH_BYTES_MAX: usize = 1 << 20;
+
 /// The bytes are no valid frame: they were damaged in transit, or the sender uses another format.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("a frame is damaged")]
@@ -74,7 +77,8 @@ impl Frames {
                 self.buffer.copy_within(self.filled.clone(), 0);
                 self.filled = 0..self.filled.len();
             } else {
-                self.buffer.resize(2 * self.buffer.len(), 0);
+                // The capacity doubles, but zeroing all of it would stall the core for a large frame.
+                self.buffer.resize(self.buffer.len() + self.buffer.len().min(GROWTH_BYTES_MAX), 0);
             }
         }
         &mut self.buffer[self.filled.end..]
