@@ -218,7 +218,7 @@ fn urls_of_all_kinds_are_served_side_by_side() {
     let directory = place.directory.path().to_owned();
     let (plain, secure) = (directory.join("plain.sock"), directory.join("secure.sock"));
     // A socket file that a killed process has left must not prevent the start.
-    drop(std::os::unix::net::UnixListener::bind(&plain).expect("free"));
+    drop(std::os::unix::net::UnixDatagram::bind(&plain).expect("free"));
     let port = free_port();
     let urls = format!(
         "http://127.0.0.1:{},https://localhost:{port},unix://{},unixs://{}",

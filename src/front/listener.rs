@@ -148,8 +148,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("socket");
         let listen = || Listener::local(&path, Offer::All, Security::Plain);
-        // The file stays, as after `kill -9`.
-        drop(UnixListener::bind(&path).expect("a new file"));
+        // The file stays, as after `kill -9`. No listener: a child of another test could inherit it for a moment.
+        drop(std::os::unix::net::UnixDatagram::bind(&path).expect("a new file"));
         let first = listen().expect("nobody listens");
         let refused = listen().expect_err("the first one listens");
         assert_eq!(refused.kind(), io::ErrorKind::AddrInUse);

@@ -23,9 +23,8 @@
 //! `--force-new-cluster`. Later changes are in the logs and in the checkpoint.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read as _};
-use std::os::fd::AsRawFd;
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io;
 use std::os::unix::fs::{
     DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
@@ -33,6 +32,7 @@ use std::path::{Path, PathBuf};
 
 use cored_proto::etcdserverpb as pb;
 use cored_wal::Owner;
+use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
 use super::{files, logs};
@@ -101,8 +101,7 @@ impl Identity {
 pub(crate) struct DataDirectory {
     path: PathBuf,
     identity: Identity,
-    /// The lock lasts while this file is open, so the kernel releases it when the process ends.
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl DataDirectory {
@@ -349,31 +348,27 @@ fn refuse_foreign(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Locks a data directory as long as the file is open.
-pub(crate) fn lock(path: &Path) -> Result<File, Failure> {
+/// Locks a data directory.
+pub(crate) fn lock(path: &Path) -> Result<FileLock, Failure> {
     let directory = |source| Failure::Directory { path: path.join(LOCK), source };
     let mut options = OpenOptions::new();
-    let options =
-        options.read(true).write(true).create(true).truncate(false).mode(files::FILE_MODE);
-    let mut file = options.open(path.join(LOCK)).map_err(directory)?;
-    // SAFETY: the call takes no memory, and the descriptor is open.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        let error = io::Error::last_os_error();
-        if error.kind() != io::ErrorKind::WouldBlock {
-            return Err(directory(error));
+    let options = options.write(true).create(true).truncate(false).mode(files::FILE_MODE);
+    let lock = match options.open(path.join(LOCK)).and_then(FileLock::try_new) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            // The number is only for the message.
+            let pid = fs::read_to_string(path.join(LOCK)).unwrap_or_default();
+            return Err(Failure::Locked { path: path.to_owned(), pid: pid.trim().parse().ok() });
         }
-        let mut pid = String::new();
-        // The number is only for the message.
-        let _ = file.read_to_string(&mut pid);
-        return Err(Failure::Locked { path: path.to_owned(), pid: pid.trim().parse().ok() });
-    }
+        lock => lock.map_err(directory)?,
+    };
+    let file = lock.file();
     // Overwrite the old number and then truncate, because that works on a full disk.
     let note = format!("{}\n", std::process::id());
     let noted =
         file.write_all_at(note.as_bytes(), 0).and_then(|()| file.set_len(note.len() as u64));
     match noted {
         Err(error) if !is_full(&error) => Err(directory(error)),
-        _ => Ok(file),
+        _ => Ok(lock),
     }
 }
 

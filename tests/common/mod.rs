@@ -28,7 +28,7 @@ pub mod writers;
 
 use std::cell::Cell;
 use std::io::{BufRead, BufReader, Read};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -88,7 +88,11 @@ pub fn free_port() -> u16 {
     for _ in 0..2_000 {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = 10_000 + (start - 10_000 + step) % 20_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        // The probe does not listen. A child that another test is spawning shares the socket until its `exec`, and a
+        // listening one would keep the port from the server.
+        let probe = tokio::net::TcpSocket::new_v4().expect("a socket");
+        probe.set_reuseaddr(true).expect("a socket");
+        if probe.bind(([127, 0, 0, 1], port).into()).is_ok() {
             return port;
         }
     }

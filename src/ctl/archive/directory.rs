@@ -8,10 +8,13 @@
 //! lock             is locked by the archiver
 //! ```
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, DirBuilder, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+
+use cored_wal::disk::direct::FileLock;
 
 use super::changes::{ChangeFile, Writer};
 use crate::failure::Failure;
@@ -88,7 +91,7 @@ impl Files {
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl Directory {
@@ -100,18 +103,18 @@ impl Directory {
         let make = DirBuilder::new().recursive(true).mode(0o700).create(path);
         make.map_err(Failure::file(path))?;
         let lock_path = path.join("lock");
-        let lock = File::create(&lock_path).map_err(Failure::file(&lock_path))?;
-        lock.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => {
+        let lock = File::create(&lock_path).and_then(FileLock::try_new);
+        let lock = lock.map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => {
                 Failure::Occupied(format!("another archiver uses {}", path.display()))
             }
-            TryLockError::Error(error) => Failure::file(&lock_path)(error),
+            _ => Failure::file(&lock_path)(error),
         })?;
         let directory = Directory { path: path.to_owned(), _lock: lock };
         let new = directory.new_snapshot();
         for path in [new.with_added_extension("part"), new] {
             match fs::remove_file(&path) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(Failure::file(&path)(error));
                 }
                 _ => {}

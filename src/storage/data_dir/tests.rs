@@ -84,6 +84,16 @@ fn a_second_process_is_refused_and_told_who_was_first() {
     }
 }
 
+/// The duplicate stands for the descriptor of a child that another thread is spawning.
+#[test]
+fn a_lock_is_released_although_a_child_shares_its_descriptor() {
+    let directory = temporary();
+    let first = lock(directory.path()).expect("free");
+    let _inherited = first.file().try_clone().expect("a descriptor");
+    drop(first);
+    lock(directory.path()).expect("released");
+}
+
 #[test]
 fn the_number_of_lanes_is_fixed_by_the_first_start() {
     let directory = temporary();

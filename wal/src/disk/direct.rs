@@ -30,7 +30,7 @@ mod operation;
 mod ring;
 mod threads;
 
-pub use directory::Directory;
+pub use directory::{Directory, FileLock};
 
 use job::{Job, Outcome, RunningJob, Spare};
 use operation::{Backend, Operation};

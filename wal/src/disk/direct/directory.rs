@@ -22,7 +22,37 @@ pub struct Directory {
     file: File,
     /// Opened a second time for the lock alone. A ring request on `file` can outlive a killed
     /// process for a moment, and would keep the lock from the next process.
-    _lock: File,
+    _lock: FileLock,
+}
+
+/// An exclusive `flock`, which is released when this is dropped or the process exits.
+///
+/// Closing the file would not be enough: a child that another thread is spawning shares the
+/// descriptor, and with it the lock, until its `exec`.
+#[derive(Debug)]
+pub struct FileLock(File);
+
+impl FileLock {
+    /// Locks an open file or directory without waiting.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::WouldBlock`] if it is locked already, also by this process.
+    pub fn try_new(file: File) -> io::Result<FileLock> {
+        lock(file.as_raw_fd(), libc::LOCK_NB).map(|()| FileLock(file))
+    }
+
+    /// The locked file.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.0
+    }
+}
+
+impl Drop for FileLock {
+    fn drop(&mut self) {
+        // If this fails, closing the last descriptor releases the lock.
+        let _ = self.0.unlock();
+    }
 }
 
 impl Directory {
@@ -46,8 +76,8 @@ impl Directory {
         }
         let file = File::open(&path).map_err(failed("open directory"))?;
         let own = File::open(&path).map_err(failed("open directory"))?;
-        match lock(own.as_raw_fd(), libc::LOCK_NB) {
-            Ok(()) => Ok(Arc::new(Directory { path, file, _lock: own })),
+        match FileLock::try_new(own) {
+            Ok(lock) => Ok(Arc::new(Directory { path, file, _lock: lock })),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Err(Error::Locked { directory: name })
             }
