@@ -152,7 +152,7 @@ print('{\"key\": \"%s\", \"range_end\": \"%s\"}' % (name($first), name(min($firs
   post cored kv/compaction "{\"revision\": \"$(revision cored)\", \"physical\": true}" > /dev/null
   post cored maintenance/defragment > /dev/null
   note disk cored "logical_mib=$(python3 -c "print($live_keys * 264 / 2**20)")" \
-    "image_mib=$(settled_mib "$DIR/cored-disk/checkpoint")" "all_mib=$(disk_mib "$DIR/cored-disk")"
+    "image_mib=$(settled_mib "$DIR/cored-disk/member/checkpoint")" "all_mib=$(disk_mib "$DIR/cored-disk")"
   stop cored
   rm -rf "$DIR/cored-disk"
 }
@@ -176,7 +176,7 @@ row_checkpoint() {
     touch "$DIR/enough"
     wait "$builder"
     note checkpoint-builds cored "builds=$(wc -l < "$DIR/builds")" "build_s=$(head -n 1 "$DIR/builds")" \
-      "image_mib=$(settled_mib "$DIR/cored-checkpoint/checkpoint")"
+      "image_mib=$(settled_mib "$DIR/cored-checkpoint/member/checkpoint")"
   done
   ROUND=1
   stop cored KILL

@@ -46,7 +46,7 @@ class SmallCluster(Cluster):
         """Memory, logs and disk in MiB, each of the member with the most."""
         assert all(process.poll() is None for process in self.processes), "a member has ended"
         return (max(status_mib(process.pid)["anon_mib"] for process in self.processes),
-                max(disk_mib(f"cored-{at}.data/wal") for at in range(MEMBERS)),
+                max(disk_mib(f"cored-{at}.data/member/wal") for at in range(MEMBERS)),
                 max(disk_mib(f"cored-{at}.data") for at in range(MEMBERS)))
 
     def checkpoints(self):

@@ -53,7 +53,7 @@ pub const MANIFESTS: Formats = &[
 
 /// The formats of the file `identity` in a data directory. Before a member knows the version of its cluster, it writes the
 /// file, so all releases that can be in the cluster must be able to read it.
-pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3)];
+pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 4)];
 
 impl Release {
     /// The release of this program.

@@ -577,7 +577,7 @@ fn members_compare_their_data_and_repair_what_is_damaged() {
 
 /// The newest file of blocks in a data directory.
 fn newest_blocks(data: &Path) -> PathBuf {
-    let files = std::fs::read_dir(data.join("checkpoint")).expect("readable");
+    let files = std::fs::read_dir(data.join("member/checkpoint")).expect("readable");
     let files = files.map(|entry| entry.expect("readable").path());
     files.filter(|path| path.extension().is_some_and(|it| it == "blocks")).max().expect("a file")
 }

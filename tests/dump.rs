@@ -82,12 +82,12 @@ fn a_dump_says_where_it_can_not_go_on_and_prints_the_rest() {
         server.put(&format!("key-{number}"), "value");
     }
     server.process.kill();
-    let log = server.place.data().join("wal/00000-000000000001.wal");
+    let log = server.place.member().join("wal/00000-000000000001.wal");
     let mut bytes = fs::read(&log).expect("the first segment");
     let at = bytes.windows(6).position(|part| part == b"key-10").expect("a key");
     bytes[at] ^= 1;
     fs::write(&log, bytes).expect("written");
-    let identity = server.place.data().join("identity");
+    let identity = server.place.member().join("identity");
     let text = fs::read_to_string(&identity).expect("an identity");
     fs::write(&identity, text.replace("lanes: 1", "lanes: 3")).expect("written");
 

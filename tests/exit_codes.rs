@@ -96,7 +96,8 @@ fn directories_that_can_not_be_used_are_14_and_15() {
     fs::write(&file, "").expect("written");
     let mut below = common::command(&file.join("below"), place.client, place.peer);
     assert_ends(&mut below, 14, "file/below");
-    fs::create_dir_all(place.data().join("member/snap")).expect("made");
+    fs::create_dir_all(place.member().join("snap")).expect("made");
+    fs::write(place.member().join("snap/db"), "of etcd").expect("written");
     assert_ends(&mut place.command(), 15, "data of etcd");
 }
 
@@ -118,13 +119,13 @@ fn a_directory_that_does_not_fit_is_16_to_19() {
     let elsewhere = place.directory.path().join("elsewhere");
     assert_ends(place.command().arg("--wal-dir").arg(&elsewhere), 18, "lacks log 0");
 
-    let identity = place.data().join("identity");
+    let identity = place.member().join("identity");
     let ours = fs::read(&identity).expect("readable");
     fs::write(&identity, "cored: member\nformat: 9\n").expect("written");
     assert_ends(&mut place.command(), 16, "has format 9");
     fs::write(&identity, &ours).expect("written");
 
-    damage(&place.data().join("wal"));
+    damage(&place.member().join("wal"));
     assert_ends(&mut place.command(), 19, "damaged at byte");
 }
 
@@ -157,7 +158,7 @@ fn with_a_checkpoint() -> Server {
 /// Flips the lowest bit of a byte in the checkpoint's only file with this extension. Returns the
 /// name of the file.
 fn flip(server: &Server, extension: &str, byte: usize) -> String {
-    let entries = fs::read_dir(server.place.data().join("checkpoint")).expect("readable");
+    let entries = fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
     let paths = entries.map(|entry| entry.expect("readable").path());
     let mut paths = paths.filter(|path| path.extension().is_some_and(|found| found == extension));
     let path = paths.next().expect("a checkpoint");
@@ -231,7 +232,7 @@ fn a_page_of_the_image_that_can_not_be_read_is_20() {
     }
     let mut server = with_a_checkpoint();
     server.start_again();
-    let checkpoint = fs::read_dir(server.place.data().join("checkpoint")).expect("readable");
+    let checkpoint = fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
     let mut paths = checkpoint.map(|entry| entry.expect("readable").path());
     let blocks = paths.find(|path| path.extension().is_some_and(|found| found == "blocks"));
     let blocks = blocks.expect("a file of blocks");

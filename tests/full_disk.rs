@@ -166,7 +166,7 @@ fn kill_and_start(server: &mut Server) {
 }
 
 fn reserve(server: &Server) -> PathBuf {
-    server.place.data().join("reserve")
+    server.place.member().join("reserve")
 }
 
 fn is_deletable(http: &mut Http, key: &str) -> i64 {

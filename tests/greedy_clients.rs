@@ -181,7 +181,7 @@ fn idle_connections_leave_descriptors_to_the_log() {
     let (mut writer, value) = (server.http(), "v".repeat(512 << 10));
     writer.put("filler", "short").expect("answered").expect("accepted");
     allow_no_more_files(&server);
-    let logs = server.place.data().join("wal");
+    let logs = server.place.member().join("wal");
     let before = newest_segment(&logs);
     while newest_segment(&logs) < before + 3 {
         writer.put("filler", &value).expect("answered").expect("accepted");

@@ -212,7 +212,7 @@ fn nothing_acknowledged_is_lost() {
 
 /// The names of the files with this extension in a part of the data directory, in order.
 fn files(server: &Server, part: &str, extension: &str) -> Vec<String> {
-    let entries = fs::read_dir(server.place.data().join(part)).into_iter().flatten();
+    let entries = fs::read_dir(server.place.member().join(part)).into_iter().flatten();
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut names: Vec<_> = names.filter(|name| name.ends_with(extension)).collect();
     names.sort();
@@ -221,7 +221,7 @@ fn files(server: &Server, part: &str, extension: &str) -> Vec<String> {
 
 /// The size of the logs, with files that are kept for new segments.
 fn wal_bytes(server: &Server) -> u64 {
-    let entries = fs::read_dir(server.place.data().join("wal")).into_iter().flatten();
+    let entries = fs::read_dir(server.place.member().join("wal")).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum()
 }
 

@@ -1,16 +1,19 @@
-//! Each release must open the data directories of earlier ones. `tests/releases` has one directory
-//! per release, made by `tests/releases/make`. Its member was killed.
+//! Each release must open all data directories since 0.3, and restore all backups. `tests/releases` has
+//! a directory and a backup of each release, made by `tests/releases/make`. Its member was killed.
 
 mod common;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
 
 use common::http::{b64, number, text};
 use common::{Place, Process, Server};
+
+/// The releases whose data directories are rejected.
+const PREVIEWS: [&str; 2] = ["0.1.0", "0.2.0"];
 
 /// All keys at the newest revision, as `key=value create mod version lease`. For a long value, its
 /// length.
@@ -57,13 +60,30 @@ fn leased_keys(server: &Server, lease: i64) -> Vec<String> {
     answer["keys"].as_array().into_iter().flatten().map(text).collect()
 }
 
-fn check(archive: &Path) {
+/// The files in `tests/releases` whose names end with `suffix`, each with its release.
+fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
+    let paths =
+        fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
+    let release = |path: PathBuf| {
+        let release = path.file_name()?.to_str()?.strip_suffix(suffix)?.to_owned();
+        Some((release, path))
+    };
+    let found: Vec<_> = paths.filter_map(release).collect();
+    assert!(found.len() > PREVIEWS.len(), "a release is missing: {found:?}");
+    found
+}
+
+fn unpack(archive: &Path) -> Place {
     let place = Place::new();
     let mut tar = Command::new("tar");
     let unpacked = tar.arg("-xzf").arg(archive).arg("-C").arg(place.directory.path()).status();
     assert!(unpacked.expect("there is tar").success());
     fs::rename(place.directory.path().join("old.etcd"), place.data()).expect("unpacked");
+    place
+}
 
+fn check(place: Place) {
     let mut verify = Command::new(common::binary());
     let (status, said) = Process::spawn(verify.arg("verify").arg(place.data())).end();
     assert!(status.success(), "{said}");
@@ -96,14 +116,46 @@ fn data_of_older_releases_is_all_there() {
     if common::stand_in() {
         return;
     }
-    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
-    let files =
-        fs::read_dir(releases).expect("a folder").map(|entry| entry.expect("an entry").path());
-    let archives: Vec<_> =
-        files.filter(|path| path.extension().is_some_and(|extension| extension == "gz")).collect();
-    assert!(!archives.is_empty(), "no release");
-    for archive in archives {
-        println!("{}", archive.display());
-        check(&archive);
+    for (release, archive) in releases(".tar.gz") {
+        println!("{release}");
+        if PREVIEWS.contains(&release.as_str()) {
+            check_rejected(&archive);
+        } else {
+            check(unpack(&archive));
+        }
+    }
+}
+
+fn check_rejected(archive: &Path) {
+    let (place, untouched) = (unpack(archive), unpack(archive));
+    for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {
+        let (status, said) = Process::spawn(place.command().args(flags)).end();
+        assert_eq!(status.code(), Some(16), "{said}");
+        assert!(said.contains("snapshot restore") && said.contains("--follow"), "{said}");
+    }
+    let diff = Command::new("diff").arg("-r").arg(place.data()).arg(untouched.data()).status();
+    assert!(diff.expect("there is diff").success());
+}
+
+#[test]
+fn backups_of_all_releases_are_restored() {
+    if common::stand_in() {
+        return;
+    }
+    for (release, packed) in releases(".snap.gz") {
+        let place = Place::new();
+        let backup = place.directory.path().join("backup");
+        let mut packed = flate2::read::GzDecoder::new(fs::File::open(packed).expect("a file"));
+        std::io::copy(&mut packed, &mut fs::File::create(&backup).expect("made"))
+            .expect("unpacked");
+        let mut restore = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+        restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
+        let (status, said) = Process::spawn(&mut restore).end();
+        assert!(status.success(), "{release}: {said}");
+
+        let server = Server::start_in(place, |_| ());
+        assert_eq!(keys(&server, 0), BEFORE, "{release}");
+        assert_eq!(leased_keys(&server, 71), ["leased"], "{release}");
+        assert_eq!(server.put("new", "1"), 11, "{release}");
     }
 }

@@ -152,7 +152,7 @@ fn writes_go_on_while_the_disk_of_a_follower_hangs_or_is_slow() {
 
 /// Changes a value in the newest checkpoint of a data directory, and the checksum with it.
 fn falsify(data: &Path, value: &[u8]) {
-    let files = fs::read_dir(data.join("checkpoint")).expect("readable");
+    let files = fs::read_dir(data.join("member/checkpoint")).expect("readable");
     let files = files.map(|entry| entry.expect("readable").path());
     let path = files.filter(|path| path.extension().is_some_and(|it| it == "manifest")).max();
     let path = path.expect("a checkpoint");

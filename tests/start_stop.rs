@@ -242,7 +242,7 @@ fn a_signal_ends_a_start_that_waits_for_the_disk() {
     server.put("k", "v");
     server.process.kill();
     // The kernel keeps these locks until the writes of the killed process have ended.
-    let logs = std::fs::read_dir(server.place.data().join("wal")).expect("the logs").flatten();
+    let logs = std::fs::read_dir(server.place.member().join("wal")).expect("the logs").flatten();
     let held: Vec<_> = logs.map(|log| File::open(log.path()).expect("a segment")).collect();
     held.iter().for_each(|log| log.lock().expect("its process has ended"));
     for signal in [libc::SIGTERM, libc::SIGINT] {

@@ -52,7 +52,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
     let name = values.text("name").to_owned();
     let data_dir = PathBuf::from(text_or_default(values, "data-dir").replace("${name}", &name));
     let wal_dir = match values.text("wal-dir") {
-        "" => data_dir.join("wal"),
+        "" => data_dir.join(super::WAL_DIR),
         dir => PathBuf::from(dir),
     };
     let (heartbeat, election) = election(values)?;

@@ -35,6 +35,12 @@ pub const ETCD_VERSION: &str = "3.7.3";
 /// The release of this server.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The subdirectory of the data directory that has all state of a member, as in etcd.
+pub const MEMBER_DIR: &str = "member";
+
+/// The directory of the logs within the data directory, unless `--wal-dir` is given.
+pub const WAL_DIR: &str = "member/wal";
+
 /// The checked configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
@@ -42,7 +48,7 @@ pub struct Config {
     pub name: String,
     /// `--data-dir`.
     pub data_dir: PathBuf,
-    /// `--wal-dir`, by default `wal` in the data directory.
+    /// `--wal-dir`, by default [`WAL_DIR`] in the data directory.
     pub wal_dir: PathBuf,
     /// `--listen-client-urls`.
     pub listen_client_urls: Vec<Url>,
@@ -141,6 +147,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// The directory with all state of the member, except logs in `--wal-dir`.
+    #[must_use]
+    pub fn member_dir(&self) -> PathBuf {
+        self.data_dir.join(MEMBER_DIR)
+    }
+
     /// Parses a list of members in the form of `--initial-cluster`.
     ///
     /// # Errors

@@ -42,7 +42,7 @@ pub const FLAGS: &[Flag] = &[
         "",
         Form::Text,
         "Path to the directory of the logs, for instance on another disk.\n\
-         Empty for 'wal' in the data directory.",
+         Empty for 'member/wal' in the data directory.",
     ),
     etcd(
         MEMBER,

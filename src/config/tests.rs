@@ -47,7 +47,7 @@ fn the_defaults_are_etcds() {
     let config = config(&[]);
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir, PathBuf::from("default.etcd"));
-    assert_eq!(config.wal_dir, PathBuf::from("default.etcd/wal"));
+    assert_eq!(config.wal_dir, PathBuf::from("default.etcd/member/wal"));
     assert_eq!(config.listen_client_urls[0].to_string(), "http://localhost:2379");
     assert_eq!(config.max_request_bytes, 1_572_864);
     assert_eq!(config.max_txn_ops, 128);

@@ -72,6 +72,9 @@ impl BackupFile {
             Kind::Own
         } else if Database::is_one(&mapped) {
             Kind::Etcd
+        } else if mapped[..] == *cored::storage::DB_PLACEHOLDER.as_bytes() {
+            let why = cored::storage::DB_PLACEHOLDER.trim_end().into();
+            return Err(Failure::NotOurs { path, why });
         } else {
             let why = "it is no backup of a known kind".into();
             return Err(Failure::NotOurs { path, why });

@@ -98,7 +98,7 @@ fn without_auth() -> Options {
 
 /// Reads the checkpoint in a data directory.
 fn found(data_dir: &Path) -> (Manifest, Base) {
-    let directory = data_dir.join("checkpoint");
+    let directory = data_dir.join("member/checkpoint");
     let manifest = fs::read(directory.join("000000000001.manifest")).expect("a manifest");
     let manifest = Manifest::decode(&manifest).expect("sound");
     let blocks = fs::read(directory.join("000000000001.blocks")).expect("blocks");
@@ -352,7 +352,7 @@ fn backups_and_data_directories_are_verified() {
         ("checkpoint/000000000001.manifest", 7, 19),
         ("identity", 5, 15),
     ] {
-        let path = data_dir.join(name);
+        let path = data_dir.join("member").join(name);
         let sound = fs::read(&path).expect("read");
         // After the last block the file has only zeros, which are not checked.
         let end = sound.len() - sound.iter().rev().take_while(|byte| **byte == 0).count();

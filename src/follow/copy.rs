@@ -26,7 +26,7 @@ use crate::redo::{Control, FOLLOWS};
 use crate::storage::files;
 use crate::storage::restore::{Beginning, Blocks, restore};
 
-/// Makes the data directory `config.data_dir`, which must be missing or empty. Blocks the thread.
+/// Fills the data directory `config.data_dir`, which must have no member's data. Blocks the thread.
 ///
 /// # Errors
 /// [`Error`]

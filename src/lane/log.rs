@@ -63,7 +63,7 @@ impl Stored {
 }
 
 /// Set in the sequence number of a hard state, which is that of the record before it. So a start knows that this record
-/// was written, even if its segment was recycled. In files of 0.1.0 a hard state has a number of its own, without this bit.
+/// was written, even if its segment was recycled.
 const REPEATED: u64 = 1 << 63;
 
 /// Size of the fixed fields of a [`Stored`] record.

@@ -190,15 +190,6 @@ fn hard_state(sequence: u64, term: u64) -> (u8, Bytes) {
     (stored.kind as u8, Bytes::copy_from_slice(&stored.head))
 }
 
-/// In files of 0.1.0, hard states have numbers of their own.
-#[test]
-fn hard_states_of_the_first_release_leave_no_gap() {
-    let state = |sequence| stored(StoredKind::HardState, sequence, 1, 0);
-    let log = [vec![state(1)], entries(&[(2, 1, 1)]), vec![state(3)], entries(&[(4, 2, 2)])];
-    let recovered = Recovered::assemble(log.concat(), Cut::default()).expect("whole");
-    assert_eq!((recovered.entries().count(), recovered.sequence), (2, 4));
-}
-
 #[test]
 fn a_quiet_lane_logs_its_number_for_a_checkpoint() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };

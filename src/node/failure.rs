@@ -134,6 +134,18 @@ pub enum Failure {
         /// What is wrong with it.
         why: String,
     },
+    /// Release 0.1 or 0.2 wrote the directory.
+    #[error(
+        "{path} has data of cored 0.1 or 0.2, which this release cannot open. Nothing was changed. Start the old release \
+         again, and move the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save FILE`, \
+         `coredctl snapshot restore FILE --data-dir NEW` of this release, `cored --data-dir NEW`. Without downtime, from \
+         0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, \
+         `coredctl follow take-over`. See \"Upgrades\" in docs/operations.md"
+    )]
+    Preview {
+        /// The directory.
+        path: PathBuf,
+    },
     /// A newer release wrote the file.
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = GO_BACK)]
     NewerFormat {
@@ -277,7 +289,9 @@ impl Failure {
             Failure::Locked { .. } => 13,
             Failure::Directory { .. } => 14,
             Failure::NotOurs { .. } | Failure::EarlierLogs { .. } => 15,
-            Failure::NewerFormat { .. } | Failure::NewerRecord { .. } => 16,
+            Failure::NewerFormat { .. } | Failure::NewerRecord { .. } | Failure::Preview { .. } => {
+                16
+            }
             Failure::Lanes { .. } => 17,
             Failure::LogMissing { .. } => 18,
             Failure::Log { source, .. } => match source {

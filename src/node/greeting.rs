@@ -12,7 +12,7 @@ use crate::storage::files::disk_bytes;
 pub(super) fn text(config: &Config, io: IoMethods) -> String {
     let urls: Vec<String> = config.listen_client_urls.iter().map(Url::to_string).collect();
     let url = urls.first().map_or("", String::as_str);
-    let data_dir = &config.data_dir;
+    let data_dir = &config.member_dir();
     let reserve = disk_bytes(&data_dir.join(RESERVE));
     let mut data = disk_bytes(data_dir).saturating_sub(reserve);
     if !config.wal_dir.starts_with(data_dir) {
@@ -26,7 +26,7 @@ pub(super) fn text(config: &Config, io: IoMethods) -> String {
         0 => String::new(),
         bytes => format!(", and {} kept free for a full disk", size(bytes)),
     };
-    line("data", &format!("{}, {} on the disk{reserve}", data_dir.display(), size(data)));
+    line("data", &format!("{}, {} on the disk{reserve}", config.data_dir.display(), size(data)));
     let quota = match u64::try_from(config.quota_bytes) {
         Ok(bytes) => format!("{} of keys, values and their history", size(bytes)),
         Err(_) => "none".to_owned(),

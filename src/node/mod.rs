@@ -131,7 +131,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         listen::listen_for_members(&config, &peer_tls, data_dir.was_created_single())?;
     let wal_bytes = config.checkpoint_wal_bytes;
     let (reserve, reserve_thread) =
-        DiskReserve::open(&config.data_dir, &config.wal_dir, config.cores, wal_bytes);
+        DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);
 
     let Stored { data_dir, checkpoints, base, logs, members, took } =
         Stored::read(data_dir, &config, io, &peer_tls)?;
@@ -384,7 +384,7 @@ fn supervise(
     while running > 0 {
         match deadline.next(received) {
             Ok(Event::Refused(by)) => {
-                let path = shared.config.data_dir.clone();
+                let path = shared.config.member_dir();
                 return Err(Failure::Replaced { by, path });
             }
             Ok(Event::Failed(failure) | Event::Compared(Err(failure))) => return Err(failure),

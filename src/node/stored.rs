@@ -45,7 +45,7 @@ impl Stored {
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let damaged = |failure: Failure| failure.in_cluster(has_others);
         let open =
-            |data_dir: &DataDirectory| Checkpoints::open(&config.data_dir, data_dir.identity());
+            |data_dir: &DataDirectory| Checkpoints::open(data_dir.path(), data_dir.identity());
         let mut checkpoints = open(&data_dir).map_err(damaged)?;
         let follows = following::needs_checkpoint(config, data_dir.has_data());
         if data_dir.joins_cluster() || follows {

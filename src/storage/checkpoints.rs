@@ -100,7 +100,9 @@ type Made = (Manifest, BTreeMap<u64, Mapped>, Base);
 
 /// The checkpoints of one data directory.
 pub(crate) struct Checkpoints {
+    /// The directory `member`, by name and open.
     data_dir: PathBuf,
+    opened: File,
     path: PathBuf,
     identity: Identity,
     newest: Option<Found>,
@@ -147,6 +149,8 @@ impl Checkpoints {
         };
         let mut checkpoints = Checkpoints {
             data_dir: data_dir.to_owned(),
+            opened: File::open(data_dir)
+                .map_err(|source| Failure::Directory { path: data_dir.to_owned(), source })?,
             path,
             identity: identity.clone(),
             newest: None,
@@ -221,6 +225,7 @@ impl Checkpoints {
     /// # Errors
     /// [`BuildError`]. Files of the failed attempt that cannot be removed now are removed by [`Checkpoints::tidy_up`].
     pub(crate) fn build(&mut self, build: &CheckpointBuild) -> Result<Found, BuildError> {
+        self.check_in_place().map_err(failed_in(&self.data_dir))?;
         // Numbers are not reused, because the manifest of a failed attempt may exist already.
         let number = self.next;
         self.next += 1;
@@ -242,6 +247,14 @@ impl Checkpoints {
             self.older.push(Arc::downgrade(&before.base));
         }
         Ok(found)
+    }
+
+    /// Fails if an operator has moved the directory `member`. Another one may be in its place, for the next start.
+    fn check_in_place(&self) -> io::Result<()> {
+        match files::is_same(&self.opened, &self.data_dir)? {
+            true => Ok(()),
+            false => Err(io::Error::other("it was replaced while this member was running")),
+        }
     }
 
     /// Sets the identity that the file has now: logs may have been made since this directory was opened.
@@ -435,6 +448,7 @@ impl Checkpoints {
     /// Removes files that the newest manifest does not refer to and that are not mapped. Punches holes where neither
     /// the newest manifest nor an image in use has a block.
     fn tidy(&mut self) -> io::Result<()> {
+        self.check_in_place()?;
         let mut pace = self.pace();
         let newest = self.newest.as_ref().map(|found| &found.manifest);
         self.retired.retain(|_, mapped| mapped.strong_count() > 0);

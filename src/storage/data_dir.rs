@@ -1,13 +1,16 @@
 //! The data directory: creates it, locks it, and reads and writes the identity of the member.
 //!
+//! As in etcd, all state is in its subdirectory `member`, which operators move, archive and remove. Other files in the
+//! data directory are ignored. `docs/formats.md` lists the content of `member`.
+//!
 //! The file `identity` has lines `key: value`. The last line is the crc32c of the lines before it:
 //!
 //! ```text
 //! cored: member
-//! format: 3                     1 in 0.1, which refuses the directory since
+//! format: 4                     see `release::IDENTITIES`
 //! cluster: cdf818194e3a8c32     16 hexadecimal digits
 //! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
-//! mark: 5be1f0c98d21a743        random number of this directory; a directory of an older release gets it at a start
+//! mark: 5be1f0c98d21a743        random number of this directory
 //! lanes: 2                      fixed from now on
 //! logs: 2                       logs 0…1 exist; a start without one of them is refused
 //! checkpoint: made              there is a checkpoint; a start without one is refused
@@ -23,11 +26,9 @@
 //! `--force-new-cluster`. Later changes are in the logs and in the checkpoint.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io;
-use std::os::unix::fs::{
-    DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
-};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use cored_proto::etcdserverpb as pb;
@@ -35,9 +36,9 @@ use cored_wal::Owner;
 use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
-use super::{files, logs};
+use super::{checkpoints, files, logs};
 use crate::cluster::Members;
-use crate::config::{Config, Url};
+use crate::config::{Config, MEMBER_DIR, Url};
 use crate::node::Failure;
 use crate::node::bootstrap;
 use crate::redo::Configuration;
@@ -48,6 +49,9 @@ use crate::replay::Start;
 const FORMAT: u8 = Release::OLDEST.newest(IDENTITIES);
 const FORMAT_MAX: u32 = Release::OWN.newest(IDENTITIES) as u32;
 
+/// The oldest format that this release reads.
+const FORMAT_MIN: u32 = 4;
+
 /// By default a new single member has one lane for each core, at most this many.
 const LANES_DEFAULT_MAX: u16 = 16;
 
@@ -57,15 +61,21 @@ const LANES_DEFAULT_MAX: u16 = 16;
 /// one message to each member per turn.
 const LANES_OF_CLUSTER: u16 = 8;
 
-const IDENTITY: &str = "identity";
-
-/// etcd keeps its data in a directory with this name. This file makes etcd refuse the data directory of cored.
-/// Otherwise etcd would begin with an empty store there.
-const NO_ETCD: &str = "member";
-const NO_ETCD_TEXT: &str = "This directory has data of cored, which etcd cannot read.\n";
+pub(super) const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
 const LOCK: &str = "lock";
-const WAL: &str = "wal";
+
+/// etcd's directory for its database, and the database.
+pub(super) const SNAP: &str = "snap";
+pub(super) const DB: &str = "snap/db";
+const DB_NEW: &str = "snap/db.new";
+
+/// The content of [`DB`]. Scripts test for that file to learn whether a member has data. etcd opens it before it writes
+/// anything, and exits because it is not a database. Without it, etcd could start with an empty store.
+///
+/// The text is part of the format: a start takes any other content for a database of etcd.
+pub const DB_PLACEHOLDER: &str = "This member's data is in cored's format, which etcd cannot read. This file is no \
+    backup: use `etcdctl snapshot save`, or archive the whole directory `member` of a stopped member.\n";
 
 /// The content of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,6 +109,7 @@ impl Identity {
 /// A data directory that this process has locked.
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
+    /// The directory `member`.
     path: PathBuf,
     identity: Identity,
     _lock: FileLock,
@@ -111,14 +122,10 @@ impl DataDirectory {
     ///
     /// # Errors
     /// [`Failure::Cluster`], [`Failure::Locked`], [`Failure::Directory`], [`Failure::NotOurs`],
-    /// [`Failure::NewerFormat`], [`Failure::Lanes`].
+    /// [`Failure::Preview`], [`Failure::NewerFormat`], [`Failure::Lanes`].
     pub(crate) fn open(config: &Config) -> Result<DataDirectory, Failure> {
-        let path = config.data_dir.clone();
-        make(&path).map_err(|source| Failure::Directory { path: path.clone(), source })?;
-        refuse_foreign(&path)?;
-        let lock = lock(&path)?;
-        keep_etcd_out(&path);
-        if let Some(mut identity) = read_identity(&path)? {
+        let (path, lock) = make(config)?;
+        if let Some(identity) = read_identity(&path)? {
             if let Some(asked) = config.lanes.filter(|asked| *asked != identity.lanes) {
                 return Err(Failure::Lanes { path, asked, found: identity.lanes });
             }
@@ -130,15 +137,7 @@ impl DataDirectory {
                 let path = path.display();
                 tracing::warn!(%path, "discovery is ignored since the member is initialized already");
             }
-            let is_marked = identity.mark != 0;
-            if !is_marked {
-                identity.mark = random();
-            }
-            let data_dir = DataDirectory { path, identity, _lock: lock };
-            if !is_marked {
-                data_dir.write()?;
-            }
-            return Ok(data_dir);
+            return Ok(DataDirectory { path, identity, _lock: lock });
         }
         let found = bootstrap::begin(config)?;
         let data_dir = DataDirectory { path, identity: identity(config, found)?, _lock: lock };
@@ -149,9 +148,10 @@ impl DataDirectory {
     /// Opens and locks the data directory of an existing member. Nothing else in it changes.
     ///
     /// # Errors
-    /// [`Failure::Locked`], [`Failure::Directory`], [`Failure::NotOurs`], [`Failure::NewerFormat`].
-    pub(crate) fn existing(path: &Path) -> Result<DataDirectory, Failure> {
-        let path = path.to_owned();
+    /// [`Failure::Locked`], [`Failure::Directory`], [`Failure::NotOurs`], [`Failure::Preview`],
+    /// [`Failure::NewerFormat`].
+    pub(crate) fn existing(data_dir: &Path) -> Result<DataDirectory, Failure> {
+        let path = member_dir(data_dir)?;
         let Some(identity) = read_identity(&path)? else {
             return Err(Failure::NotOurs { path, why: "it has no identity".into() });
         };
@@ -166,22 +166,22 @@ impl DataDirectory {
     pub(crate) fn create(config: &Config) -> Result<DataDirectory, Failure> {
         let found = (bootstrap::members(config)?, None);
         let identity = identity(config, found)?;
-        let path = config.data_dir.clone();
-        make(&path).map_err(|source| Failure::Directory { path: path.clone(), source })?;
-        let lock = lock(&path)?;
-        keep_etcd_out(&path);
+        let (path, lock) = make(config)?;
         Ok(DataDirectory { path, identity, _lock: lock })
     }
 
-    /// Removes lock and identity, and the directory itself unless it `existed` before.
-    pub(crate) fn abandon(&self, existed: bool) -> io::Result<()> {
-        for name in [IDENTITY, IDENTITY_NEW, NO_ETCD, LOCK] {
-            match fs::remove_file(self.path.join(name)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+    /// Removes the files of [`DataDirectory::create`] and [`DataDirectory::write`], as far as possible.
+    pub(crate) fn abandon(self) {
+        for name in [IDENTITY, IDENTITY_NEW, DB, LOCK] {
+            let _ = fs::remove_file(self.path.join(name));
         }
-        if existed { Ok(()) } else { fs::remove_dir(&self.path) }
+        let _ = fs::remove_dir(self.path.join(SNAP));
+        let _ = fs::remove_dir(&self.path);
+    }
+
+    /// The directory `member`.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
     }
 
     pub(crate) fn identity(&self) -> &Identity {
@@ -297,58 +297,74 @@ fn random() -> u64 {
     logs::salt().max(1)
 }
 
-/// Writes the identity file of the data directory `path`, which this process must have locked.
+/// Writes the identity file of the directory `member` at `path`, which this process must have locked.
 pub(crate) fn write(path: &Path, identity: &Identity) -> io::Result<()> {
     let content = encode(identity);
     files::replace(&path.join(IDENTITY), &path.join(IDENTITY_NEW), content.as_bytes())
 }
 
-/// Makes the file [`NO_ETCD`]. cored does not need it, so errors are ignored.
-fn keep_etcd_out(path: &Path) {
-    let file = path.join(NO_ETCD);
-    if !file.exists() {
-        let _ = fs::write(file, NO_ETCD_TEXT);
+/// The directory `member` of a data directory. It may be missing.
+///
+/// # Errors
+/// [`Failure::Preview`]: 0.1 and 0.2 kept their files directly in the data directory. [`Failure::NotOurs`] if `data_dir`
+/// is itself a directory `member`.
+pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
+    let member = data_dir.join(MEMBER_DIR);
+    let is_ours = |text: Vec<u8>| text.starts_with(b"cored: member\n");
+    if member.join(SNAP).exists() || !fs::read(data_dir.join(IDENTITY)).is_ok_and(is_ours) {
+        return Ok(member);
     }
+    let path = data_dir.to_owned();
+    Err(match data_dir.join(DB).exists() {
+        true => Failure::NotOurs { path, why: "it belongs into one, as its `member`".into() },
+        false => Failure::Preview { path },
+    })
 }
 
-fn make(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        let mode = fs::metadata(path)?.permissions().mode() & 0o777;
-        if mode & 0o077 != 0 {
-            let (path, mode) = (path.display(), format!("{mode:o}"));
-            tracing::warn!(%path, mode, "other users may enter the data directory; mode 700 is recommended");
-        }
+/// Whether the directory `member` has a file [`DB`] that is not [`DB_PLACEHOLDER`].
+pub(super) fn has_etcd_db(member: &Path) -> bool {
+    let mut start = Vec::new();
+    let limit = DB_PLACEHOLDER.len() as u64 + 1;
+    let read = File::open(member.join(DB)).and_then(|db| db.take(limit).read_to_end(&mut start));
+    read.is_ok() && start != DB_PLACEHOLDER.as_bytes()
+}
+
+/// Rejects a directory with data that a start would ignore or overwrite. Changes nothing.
+///
+/// # Errors
+/// [`Failure::Preview`], [`Failure::NotOurs`].
+pub(crate) fn reject_foreign(config: &Config) -> Result<(), Failure> {
+    let path = member_dir(&config.data_dir)?;
+    let why = if has_etcd_db(&path) {
+        "it holds data of etcd; coredctl snapshot restore takes a backup of it"
+    } else if path.join(checkpoints::DIRECTORY).exists() && !path.join(IDENTITY).exists() {
+        "it has a checkpoint and no identity"
+    } else {
         return Ok(());
-    }
-    DirBuilder::new().recursive(true).mode(files::DIRECTORY_MODE).create(path)?;
-    files::sync_directory(path.parent().unwrap_or(path))
+    };
+    Err(Failure::NotOurs { path, why: why.into() })
 }
 
-/// Refuses a directory that has no identity file but other files. Files that are made before the
-/// identity are allowed.
-fn refuse_foreign(path: &Path) -> Result<(), Failure> {
-    let read = fs::read_dir(path).and_then(|entries| {
-        let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-        names.collect::<io::Result<Vec<String>>>()
-    });
-    let names = read.map_err(|source| Failure::Directory { path: path.to_owned(), source })?;
-    if names.iter().any(|name| name == IDENTITY) {
-        return Ok(());
+/// Creates the directory `member` with the file [`DB`], if they are missing, and locks it.
+fn make(config: &Config) -> Result<(PathBuf, FileLock), Failure> {
+    reject_foreign(config)?;
+    let (data_dir, path) = (&config.data_dir, config.member_dir());
+    let mode = fs::metadata(data_dir).map_or(0, |found| found.permissions().mode() & 0o777);
+    if mode & 0o077 != 0 {
+        let (path, mode) = (data_dir.display(), format!("{mode:o}"));
+        tracing::warn!(%path, mode, "other users may enter the data directory; mode 700 is recommended");
     }
-    let not_ours = |why: String| Err(Failure::NotOurs { path: path.to_owned(), why });
-    if path.join("member").join("snap").is_dir() {
-        let remedy = "coredctl snapshot restore takes a backup of it";
-        return not_ours(format!("it holds data of etcd; {remedy}"));
+    let failed = |source| Failure::Directory { path: path.clone(), source };
+    files::make_directory(&path.join(SNAP)).map_err(failed)?;
+    let lock = lock(&path)?;
+    if !path.join(DB).exists() {
+        files::replace(&path.join(DB), &path.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
+            .map_err(failed)?;
     }
-    // `lost+found` exists if the directory is the root of a file system.
-    let known = [LOCK, IDENTITY_NEW, NO_ETCD, WAL, "lost+found"];
-    match names.iter().find(|name| !known.contains(&name.as_str())) {
-        Some(name) => not_ours(format!("it holds {name:?} and no identity")),
-        None => Ok(()),
-    }
+    Ok((path, lock))
 }
 
-/// Locks a data directory.
+/// Locks the directory `member`.
 pub(crate) fn lock(path: &Path) -> Result<FileLock, Failure> {
     let directory = |source| Failure::Directory { path: path.join(LOCK), source };
     let mut options = OpenOptions::new();
@@ -396,7 +412,7 @@ fn encode(identity: &Identity) -> String {
     format!("{text}check: {check:08x}\n")
 }
 
-/// The identity in a data directory, if there is one.
+/// The identity in the directory `member` at `path`, if there is one.
 pub(crate) fn read_identity(path: &Path) -> Result<Option<Identity>, Failure> {
     let file = path.join(IDENTITY);
     let text = match fs::read_to_string(&file) {
@@ -418,7 +434,8 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<Identity>, Failure> {
         Some(found) if found > FORMAT_MAX => {
             return Err(Failure::NewerFormat { path: file, found, supported: FORMAT_MAX });
         }
-        Some(1..=FORMAT_MAX) => {}
+        Some(FORMAT_MIN..=FORMAT_MAX) => {}
+        Some(1..) => return Err(Failure::Preview { path: path.to_owned() }),
         _ => return Err(not_ours("its identity has no format")),
     }
     decode(&text, line).map(Some).ok_or_else(|| not_ours("its identity is damaged"))
@@ -434,9 +451,8 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
     let members = line("members").map_or(Some(Default::default()), |text| decode_members(&text))?;
     let (members, joining) = members;
     let version = line("configuration").map_or(Some(0), |version| version.parse().ok())?;
-    let or_none = |key: &str| if line(key).is_some() { hex(key) } else { Some(0) };
-    let (member, mark) = (hex("member").filter(|member| *member != 0)?, or_none("mark")?);
-    let birth = or_none("birth")?;
+    let (member, mark) = (hex("member").filter(|member| *member != 0)?, hex("mark")?);
+    let birth = if line("birth").is_some() { hex("birth")? } else { 0 };
     let marks = if birth == 0 { BTreeMap::new() } else { [(member, mark)].into() };
     Some(Identity {
         cluster: hex("cluster")?,

@@ -17,6 +17,7 @@ use super::checkpoints::{DIRECTORY, block_file, manifest_file, published, read_m
 use super::data_dir::{self, Identity};
 use super::logs::Disks;
 use crate::checkpoint::Manifest;
+use crate::config::WAL_DIR;
 use crate::keys::{LaneId, Revision};
 use crate::lane::describe;
 use crate::node::Failure;
@@ -76,7 +77,7 @@ impl Options {
 /// The first damage, after everything that can be read was printed. At once [`Failure::Locked`] if a
 /// member runs on the directory, and [`Failure::NotOurs`] if it has no identity.
 pub fn dump(options: &Options, out: impl Write) -> Result<(), Failure> {
-    let path = &options.data_dir;
+    let path = &data_dir::member_dir(&options.data_dir)?;
     let read = data_dir::read_identity(path);
     if let Ok(None) = read {
         return Err(Failure::NotOurs { path: path.clone(), why: "it has no identity".into() });
@@ -94,7 +95,7 @@ pub fn dump(options: &Options, out: impl Write) -> Result<(), Failure> {
         dump.identity(identity);
     }
     dump.checkpoints(&path.join(DIRECTORY));
-    let inside = path.join("wal");
+    let inside = options.data_dir.join(WAL_DIR);
     let wal_dir = options.wal_dir.as_deref().unwrap_or(&inside);
     if let Err(failure) = dump.logs(wal_dir, identity.as_ref(), options) {
         dump.fail("logs", failure);

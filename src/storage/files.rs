@@ -40,11 +40,25 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(if path.as_os_str().is_empty() { here } else { path })?.sync_all()
 }
 
+/// Creates a directory and its missing parents, durably.
+pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
+    make_directory(parent)?;
+    DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
+    sync_directory(parent)
+}
+
 /// Makes a file without a name in `directory`, and the directory if it is missing. Nothing is left of the file after a crash.
 pub(crate) fn unnamed(directory: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(FILE_MODE).custom_flags(libc::O_TMPFILE).open(directory)
+}
+
+/// Whether `path` still names this open file or directory.
+pub(crate) fn is_same(file: &File, path: &Path) -> io::Result<bool> {
+    let (opened, named) = (file.metadata()?, fs::metadata(path)?);
+    Ok((opened.dev(), opened.ino()) == (named.dev(), named.ino()))
 }
 
 /// Disk space of a file, or of a directory with all its files.

@@ -154,10 +154,8 @@ pub(crate) fn open(
     let cores = config.cores;
     let (mut disks, found) = all(data_dir, &config.wal_dir, way)?;
     disks.segment_bytes = segment_bytes(cores, config.checkpoint_wal_bytes);
-    // The first start notes its logs before it writes records, but 0.1.0 forgot them at its first checkpoint. Such a
-    // checkpoint has entries, and that of a backup has only the first one.
-    let has_entries = checkpoint.lanes.iter().any(|cut| cut.index > 1);
-    if data_dir.identity().logs == 0 && !has_entries {
+    // The first start notes its logs before it writes records.
+    if data_dir.identity().logs == 0 {
         refuse_records(&disks, &found, data_dir.identity().owner())?;
     }
     let count = found.last().map_or(0, |newest| newest + 1).max(cores);

@@ -26,3 +26,5 @@ pub(crate) mod logs;
 pub(crate) mod mapped;
 pub mod restore;
 pub mod verify;
+
+pub use data_dir::DB_PLACEHOLDER;

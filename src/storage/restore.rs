@@ -12,8 +12,8 @@ use std::path::Path;
 use sha2::{Digest as _, Sha256};
 
 use super::checkpoints::{DIRECTORY, block_file, manifest_file};
-use super::data_dir::DataDirectory;
-use super::files::{DIRECTORY_MODE, FILE_MODE, sync_directory};
+use super::data_dir::{DataDirectory, IDENTITY};
+use super::files::{DIRECTORY_MODE, FILE_MODE, make_directory, sync_directory};
 use crate::checkpoint::{ALIGN_BYTES, Manifest};
 use crate::config::Config;
 use crate::keys::Revision;
@@ -65,7 +65,7 @@ pub struct Restored {
     pub member: u64,
 }
 
-/// Makes the data directory `config.data_dir`, which must be missing or empty. `fill` writes all blocks and returns
+/// Creates the directory `member` in `config.data_dir`; it must have no data. `fill` writes all blocks and returns
 /// their references.
 ///
 /// # Errors
@@ -81,12 +81,24 @@ pub fn restore<E: From<Failure>>(
         of_backup.cluster_token += &format!("\0{hash:016x}");
     }
     let mut data_dir = DataDirectory::create(&of_backup)?;
-    let directory = config.data_dir.join(DIRECTORY);
-    let done = write(&mut data_dir, &directory, beginning, fill);
+    let directory = data_dir.path().join(DIRECTORY);
+    if directory.exists() || data_dir.path().join(IDENTITY).exists() {
+        let (path, source) = (data_dir.path().to_owned(), io::ErrorKind::AlreadyExists.into());
+        return Err(Failure::Directory { path, source }.into());
+    }
+    let done = write(&mut data_dir, &directory, beginning, fill).and_then(|restored| {
+        // As etcdutl does: scripts move this directory into place, or test for it.
+        let failed = |source| Failure::Directory { path: config.wal_dir.clone(), source };
+        make_directory(&config.wal_dir).map_err(failed)?;
+        Ok(restored)
+    });
     if done.is_err() {
         // Only the first error is reported.
         let _ = fs::remove_dir_all(&directory);
-        let _ = data_dir.abandon(existed);
+        data_dir.abandon();
+        if !existed {
+            let _ = fs::remove_dir(&config.data_dir);
+        }
     }
     done
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use super::checkpoints::{Checkpoints, DIRECTORY, block_file};
 use super::data_dir::DataDirectory;
 use super::logs;
+use crate::config::WAL_DIR;
 use crate::keys::Revision;
 use crate::node::Failure;
 
@@ -48,7 +49,7 @@ impl fmt::Display for Verified {
     }
 }
 
-/// Verifies the data directory `data_dir`. Its logs are in `wal_dir`, by default in `data_dir/wal`.
+/// Verifies the data directory `data_dir`. Its logs are in `wal_dir`, by default in `data_dir/member/wal`.
 ///
 /// # Errors
 /// The first error that is found, with the message of a start; [`Failure::Locked`] if a member runs on the directory.
@@ -64,10 +65,10 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Verified, Failu
         records: 0,
         bytes: 0,
     };
-    let checkpoints = Checkpoints::read(data_dir, identity)?;
+    let checkpoints = Checkpoints::read(opened.path(), identity)?;
     checkpoints.state()?;
     if let Some(found) = checkpoints.newest() {
-        let (base, directory) = (&found.base, data_dir.join(DIRECTORY));
+        let (base, directory) = (&found.base, opened.path().join(DIRECTORY));
         for number in 0..base.blocks().len() {
             base.check_block(number).map_err(|corrupt| Failure::Checkpoint {
                 path: block_file(&directory, corrupt.file),
@@ -77,7 +78,7 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Verified, Failu
         verified.checkpoint = Some(base.at());
         (verified.blocks, verified.keys) = (base.blocks().len(), base.live());
     }
-    let inside = data_dir.join("wal");
+    let inside = data_dir.join(WAL_DIR);
     (verified.records, verified.bytes) = logs::verify(&opened, wal_dir.unwrap_or(&inside))?;
     Ok(verified)
 }

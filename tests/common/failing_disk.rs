@@ -89,7 +89,7 @@ impl Disk {
         // SAFETY: between fork and exec the closure allocates nothing and takes no lock.
         unsafe { command.env("CORED_IO", "threads").pre_exec(install) };
         let health = Arc::new(AtomicU8::new(Health::Sound as u8));
-        let disk = Disk { health, reserve: data.join("reserve") };
+        let disk = Disk { health, reserve: data.join("member/reserve") };
         let answering = disk.clone();
         thread::spawn(move || answering.answer_all(&take(&near).expect("a descriptor")));
         disk

@@ -253,6 +253,11 @@ impl Place {
         self.directory.path().join("data.etcd")
     }
 
+    /// The directory with all state of the member.
+    pub fn member(&self) -> PathBuf {
+        self.data().join("member")
+    }
+
     /// The command that starts the server.
     pub fn command(&self) -> Command {
         command_of(&self.binary, &self.data(), self.client, self.peer)

@@ -122,6 +122,7 @@ impl Checkpoints {
     /// # Errors
     /// [`BuildError`]
     pub(crate) fn receive(&mut self, from: &mut impl Read) -> Result<i64, BuildError> {
+        self.check_in_place().map_err(failed_in(&self.data_dir))?;
         // The longer it takes, the more entries are missing after it.
         self.hurry.until(100);
         let number = self.next;

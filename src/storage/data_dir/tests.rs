@@ -106,26 +106,41 @@ fn the_number_of_lanes_is_fixed_by_the_first_start() {
 }
 
 #[test]
-fn directories_of_others_are_left_alone() {
+fn other_files_in_the_data_directory_are_ignored() {
     let directory = temporary();
-    fs::create_dir_all(directory.path().join("member/snap")).expect("made");
-    let failure = open(directory.path(), &[]).expect_err("etcd's");
-    assert!(failure.to_string().contains("data of etcd"), "{failure}");
-    assert_eq!(failure.code(), 15);
+    for name in ["name", "config", IDENTITY] {
+        fs::write(directory.path().join(name), "of k3s").expect("written");
+    }
+    drop(open(directory.path(), &[]).expect("new"));
+    assert_eq!(fs::read_dir(directory.path()).expect("readable").count(), 4);
+}
+
+#[test]
+fn data_that_a_start_would_ignore_is_rejected() {
+    for name in [DB, "checkpoint/000000000001.manifest"] {
+        let directory = temporary();
+        let member = directory.path().join(MEMBER_DIR);
+        let file = member.join(name);
+        fs::create_dir_all(file.parent().expect("a parent")).expect("made");
+        fs::write(file, "data").expect("written");
+        assert_eq!(open(directory.path(), &[]).expect_err("not empty").code(), 15);
+        assert_eq!(fs::read_dir(member).expect("readable").count(), 1, "nothing was added");
+    }
 
     let directory = temporary();
-    fs::write(directory.path().join("letter.txt"), "dear").expect("written");
-    let failure = open(directory.path(), &[]).expect_err("somebody's");
-    assert!(failure.to_string().contains("letter.txt"), "{failure}");
-    assert_eq!(fs::read_dir(directory.path()).expect("readable").count(), 1, "nothing was added");
+    drop(open(directory.path(), &[]).expect("new"));
+    let failure = open(&directory.path().join(MEMBER_DIR), &[]).expect_err("one level too deep");
+    assert_eq!(failure.code(), 15);
 }
 
 #[test]
 fn an_interrupted_first_start_is_begun_anew() {
     let directory = temporary();
-    fs::write(directory.path().join(IDENTITY_NEW), "cored: mem").expect("written");
-    fs::write(directory.path().join(LOCK), "").expect("written");
-    fs::create_dir(directory.path().join(WAL)).expect("made");
+    let member = directory.path().join(MEMBER_DIR);
+    fs::create_dir_all(member.join(SNAP)).expect("made");
+    for name in [IDENTITY_NEW, DB_NEW, LOCK] {
+        fs::write(member.join(name), "cored: mem").expect("written");
+    }
     assert!(open(directory.path(), &[]).is_ok());
 }
 
@@ -133,7 +148,8 @@ fn an_interrupted_first_start_is_begun_anew() {
 fn a_newer_format_is_named() {
     let directory = temporary();
     let text = "cored: member\nformat: 9\nunheard: of\n";
-    fs::write(directory.path().join(IDENTITY), text).expect("written");
+    fs::create_dir(directory.path().join(MEMBER_DIR)).expect("made");
+    fs::write(directory.path().join(MEMBER_DIR).join(IDENTITY), text).expect("written");
     match open(directory.path(), &[]) {
         Err(failure @ Failure::NewerFormat { found: 9, supported: FORMAT_MAX, .. }) => {
             assert_eq!(failure.code(), 16);
@@ -146,28 +162,31 @@ fn a_newer_format_is_named() {
 fn no_damaged_identity_is_believed() {
     let directory = temporary();
     drop(open(directory.path(), &[]).expect("new"));
-    let path = directory.path().join(IDENTITY);
+    let member = directory.path().join(MEMBER_DIR);
+    let path = member.join(IDENTITY);
     let good = fs::read(&path).expect("readable");
     for at in 0..good.len() {
         for bit in 0..8 {
             let mut bad = good.clone();
             bad[at] ^= 1 << bit;
             fs::write(&path, &bad).expect("written");
-            match read_identity(directory.path()) {
+            match read_identity(&member) {
                 Ok(found) => {
                     // Only the line of the checksum itself may differ, in the line end after it.
                     let found = found.expect("a file");
                     fs::write(&path, &good).expect("written");
-                    assert_eq!(Some(found), read_identity(directory.path()).expect("good"));
+                    assert_eq!(Some(found), read_identity(&member).expect("good"));
                 }
-                Err(Failure::NotOurs { .. } | Failure::NewerFormat { .. }) => {}
+                Err(
+                    Failure::NotOurs { .. } | Failure::NewerFormat { .. } | Failure::Preview { .. },
+                ) => {}
                 Err(other) => panic!("byte {at}: {other}"),
             }
         }
     }
     for len in 0..good.len() {
         fs::write(&path, &good[..len]).expect("written");
-        assert!(read_identity(directory.path()).is_err() || len == good.len() - 1, "{len} bytes");
+        assert!(read_identity(&member).is_err() || len == good.len() - 1, "{len} bytes");
     }
 }
 

@@ -23,7 +23,7 @@ fn a_new_member_does_not_take_the_records_of_an_earlier_one() {
     drop(data_dir);
 
     let again = || {
-        data_dir::write(directory.path(), &new).expect("written");
+        data_dir::write(&config.member_dir(), &new).expect("written");
         DataDirectory::open(&config).expect("ours")
     };
     let mut logs = start(&mut again(), &config).expect("logs without records");
