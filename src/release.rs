@@ -24,6 +24,7 @@ pub type Formats = &'static [(Release, u8)];
 pub const RECORDS: Formats = &[
     (V0_1, 10),
     (V0_2, 14),
+    (V0_3, 15),
     #[cfg(any(test, feature = "sim", feature = "next-release"))]
     (V0_4, 20),
 ];
@@ -42,7 +43,7 @@ pub const REQUESTS: Formats = &[(V0_2, 24)];
 pub const REPLIES: Formats = &[(V0_2, 13)];
 
 /// The numbers of the errors in these answers.
-pub const ERRORS: Formats = &[(V0_2, 37), (V0_3, 38)];
+pub const ERRORS: Formats = &[(V0_3, 37)];
 
 /// The versions of a checkpoint's manifest.
 pub const MANIFESTS: Formats = &[

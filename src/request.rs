@@ -11,7 +11,7 @@ use cored_proto::etcdserverpb as pb;
 use crate::auth::{self, Forbidden, Permit, Principal};
 use crate::keys::{LeaseId, Revision};
 use crate::order::Epoch;
-use crate::redo::Write;
+use crate::redo::Chunks;
 use crate::release::Release;
 use crate::txn::{Refusal, cost};
 
@@ -143,7 +143,7 @@ pub struct Import {
     /// The revision that the first of them must get here. With any other, nothing is written.
     pub first: Revision,
     /// What each revision has changed.
-    pub revisions: Vec<Vec<Write>>,
+    pub revisions: Vec<Chunks>,
     /// All users and roles, if they have changed there.
     pub users: Option<Arc<auth::Store>>,
     /// Whether they are the last ones: this cluster then serves by itself.

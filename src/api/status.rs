@@ -236,7 +236,7 @@ impl From<Refusal> for Status {
             Refusal::Compacted => Status::COMPACTED,
             Refusal::FutureRevision => Status::FUTURE_REVISION,
             Refusal::TooLong => Status::RESPONSE_TOO_LARGE,
-            Refusal::DeletesTooMuch | Refusal::KeepsTooMuch => Status::REQUEST_TOO_LARGE,
+            Refusal::KeepsTooMuch => Status::REQUEST_TOO_LARGE,
             Refusal::ReadsTooMuch => Status::TOO_MANY_OPS,
         }
     }

@@ -243,13 +243,15 @@ impl Coordinator {
         }
     }
 
-    /// Begins an operation now, or after a range move that comes first.
+    /// Begins an operation now, or after a range move or a large revision that comes first.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
         // A planned move must wait for the end of a digest, which can take long. Nothing else waits for that.
         let can_move = self.moves.has_move()
             && !self.checkpoint.excludes_moves()
             && !self.operations.has_digest();
-        if self.moves.is_moving() || can_move {
+        let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
+        let is_costly = reads_above_watermark && core.order.is_applying(core.now_ms());
+        if self.moves.is_moving() || can_move || is_costly {
             return self.operations.waiting.push_back(operation);
         }
         self.operations.running += 1;
@@ -371,7 +373,9 @@ impl Coordinator {
         watermark: Revision,
         fx: &mut Effects,
     ) {
-        if self.checkpoint_awaits().is_none_or(|reach| reach > watermark) {
+        if self.checkpoint_awaits().is_none_or(|reach| reach > watermark)
+            || core.order.is_applying(core.now_ms())
+        {
             return;
         }
         self.checkpoint.freeze(core, epochs, watermark, fx);
@@ -418,6 +422,7 @@ impl Coordinator {
             }
         }
         self.checkpoint.tick(core, fx);
+        self.begin_waiting_operations(core, fx);
         self.end_deadlock(core, fx);
     }
 

@@ -350,10 +350,8 @@ impl Core {
         control: &'a ControlState,
         order: &Order,
         highest: Revision,
-        is_alone: bool,
     ) -> Context<'a> {
         Context {
-            is_alone,
             leases: &control.leases,
             compacted: control.compacted,
             current: order.watermark().max(highest),

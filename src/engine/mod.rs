@@ -480,7 +480,9 @@ impl Engine {
         checkpoint::steps::forget_entries(&mut self.core, &self.follower, effective);
         members::changes::tell_caught_up(&mut self.core, fx);
         self.start_held_back(fx);
+        self.transactions.proceed(&mut self.core, fx);
         if let Some(coordinator) = &mut self.coordinator {
+            coordinator.imports.proceed(&mut self.core, fx);
             coordinator.end_leases(&mut self.core, fx);
             coordinator.leading.members.proceed(&mut self.core, fx);
             coordinator.checkpoint.begin_if_requested(&mut self.core, fx);
@@ -524,7 +526,7 @@ impl Engine {
         if self.log.hangs(core.now_ms(), self.raft_tick_ms) {
             core.order.note_hang(core.now_ms());
         }
-        if self.forwarding.tick(core, fx) || answers_alone {
+        if self.forwarding.tick(core, self.follower.last_part_ms(), fx) || answers_alone {
             self.start_waiting(fx);
         }
         self.garbage.tick();

@@ -17,6 +17,7 @@ mod cross_shard;
 mod follower;
 mod image;
 mod imports;
+mod large;
 mod leases;
 mod long;
 mod members;

@@ -155,8 +155,8 @@ impl Watches {
         let Some((watcher, read)) = result else { return };
         let mut actions = Vec::new();
         match read {
-            WatcherRead::History(events, through) => {
-                self.hub.history(watcher, events, through, &mut actions);
+            WatcherRead::History(events, next) => {
+                self.hub.history(watcher, events, next, &mut actions);
             }
             WatcherRead::Registered(events) => self.hub.registered(watcher, events, &mut actions),
             WatcherRead::TooFar => self.hub.too_far(watcher, &mut actions),

@@ -21,7 +21,7 @@ use crate::client::Client;
 use crate::client::revisions::{self, Changes, Known, Revisions, Step};
 use crate::keys::{LeaseId, Revision};
 use crate::order::Epoch;
-use crate::redo::{Change, Write};
+use crate::redo::{Change, Chunks, Write};
 use crate::request::{self, Import, Request};
 use crate::txn::Refusal;
 
@@ -228,7 +228,7 @@ impl Follower {
     /// Writes the next revisions here. With `is_last`, this cluster then serves by itself.
     pub(super) async fn write(
         &mut self,
-        revisions: Vec<Vec<Write>>,
+        revisions: Vec<Chunks>,
         is_last: bool,
     ) -> Result<(), Error> {
         let (first, count) = (self.revision.next(), revisions.len() as i64);
@@ -255,8 +255,8 @@ impl Follower {
                 Step::Opened { newest } => self.newest = self.newest.max(Revision(newest)),
                 Step::Changes(Changes { events, .. }) => {
                     self.heard = Some(Instant::now());
-                    let writes = events.into_iter().filter_map(change).collect::<Vec<_>>();
-                    bytes += writes.iter().map(size).sum::<usize>();
+                    let writes = events.into_iter().filter_map(change).collect::<Chunks>();
+                    bytes += writes.len_bytes();
                     revisions.push(writes);
                 }
             }
@@ -296,12 +296,4 @@ fn change(event: Event) -> Option<Write> {
         false => Change::Put { value, create, version, lease: LeaseId(lease) },
     };
     Some(Write { key, change })
-}
-
-fn size(write: &Write) -> usize {
-    let value = match &write.change {
-        Change::Put { value, .. } => value.len(),
-        Change::Delete => 0,
-    };
-    write.key.len() + value
 }

@@ -8,7 +8,7 @@ use super::Error;
 use super::follower::Follower;
 use crate::client::{self, Client, revisions};
 use crate::keys::LeaseId;
-use crate::redo::{Change, Write};
+use crate::redo::Chunks;
 use crate::request::{self, Reply, Request};
 use crate::txn::Refusal;
 
@@ -27,12 +27,10 @@ impl Follower {
     }
 
     /// Grants the leases of these keys, if they are new.
-    pub(super) async fn grant_new(&mut self, revisions: &[Vec<Write>]) -> Result<(), Error> {
-        for write in revisions.iter().flatten() {
-            if let Change::Put { lease, .. } = write.change
-                && lease != LeaseId::NONE
-                && !self.leases.contains(&lease)
-            {
+    pub(super) async fn grant_new(&mut self, revisions: &[Chunks]) -> Result<(), Error> {
+        for (_, change) in revisions.iter().flat_map(Chunks::writes) {
+            let lease = change.lease();
+            if lease.is_some() && !self.leases.contains(&lease) {
                 self.grant(lease).await?;
             }
         }

@@ -43,6 +43,27 @@ impl KeySet {
         self.0.iter().map(|(start, end)| KeyRange { start: start.clone(), end: end.clone() })
     }
 
+    /// The parts of `range` that are not in the set, in ascending order. O(log ranges + parts).
+    #[must_use]
+    pub fn outside(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let before = self.0.range(..=range.start.clone()).next_back();
+        let first = before.map_or(&range.start, |(start, _)| start);
+        let (mut parts, mut rest) = (Vec::new(), range.clone());
+        for (start, end) in self.0.range(first.clone()..) {
+            if !reaches(rest.end.as_deref(), start) {
+                break;
+            }
+            parts.push(KeyRange { start: rest.start.clone(), end: Some(start.clone()) });
+            match end {
+                Some(end) => rest.start = rest.start.max(end.clone()),
+                None => rest.end = Some(rest.start.clone()),
+            }
+        }
+        parts.push(rest);
+        parts.retain(|part| !part.is_empty());
+        parts
+    }
+
     /// Whether `key` is in the set. O(log ranges).
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {

@@ -346,6 +346,16 @@ impl Base {
         from: Revision,
         through: Revision,
     ) -> History<'a> {
+        self.history_from(ranges, (from, 0), through)
+    }
+
+    /// As [`Base::history`], but can begin within a revision.
+    pub(super) fn history_from<'a>(
+        &'a self,
+        ranges: &[KeyRange],
+        from: Position,
+        through: Revision,
+    ) -> History<'a> {
         History::new(self, HistoryMerge::new(self, ranges, from, through))
     }
 

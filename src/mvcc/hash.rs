@@ -52,8 +52,8 @@ impl Digest {
 /// The parameters and the progress of a digest of one store.
 #[derive(Debug)]
 pub struct HashWalk {
-    /// The next revision.
-    from: Revision,
+    /// The next position.
+    from: Position,
     through: Revision,
     kept_at: Revision,
     compacted: Revision,
@@ -70,13 +70,13 @@ impl HashWalk {
     /// compaction keeps are included; then `kept_at` must be `compacted`.
     #[must_use]
     pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
-        HashWalk { from: Revision::FIRST, through, kept_at, compacted, base: None }
+        HashWalk { from: (Revision::FIRST, 0), through, kept_at, compacted, base: None }
     }
 
-    /// The digest is complete up to this revision.
+    /// All records before this position were returned.
     #[must_use]
-    pub fn reached(&self) -> Revision {
-        self.from.prev()
+    pub fn next(&self) -> Position {
+        self.from
     }
 
     /// Must be called when the store has got another base or other ranges.
@@ -86,8 +86,8 @@ impl HashWalk {
 }
 
 impl Store {
-    /// Continues a digest: passes the next records to `each` in order. Reads whole revisions, and at least
-    /// `versions_max` versions, unless fewer are left.
+    /// Continues a digest: passes the next records to `each` in order. Reads `versions_max` versions, unless fewer
+    /// are left.
     pub fn hash_records(
         &self,
         walk: &mut HashWalk,
@@ -95,13 +95,14 @@ impl Store {
         each: &mut dyn FnMut(Position, &[u8]),
     ) {
         let HashWalk { from, through, kept_at, compacted, .. } = *walk;
-        let (mut seen, mut newest) = (0, None);
+        let (mut seen, mut next) = (0, None);
         let mut record = Vec::new();
         let mut take = |version: VersionRef<'_>| {
-            if seen >= versions_max && newest != Some(version.modified) {
+            if seen == versions_max {
+                next = Some(version.position());
                 return false;
             }
-            (seen, newest) = (seen + 1, Some(version.modified));
+            seen += 1;
             let kept = || self.get_at(version.key, kept_at).map(|kept| kept.position());
             if version.modified > compacted || kept() == Some(version.position()) {
                 record.clear();
@@ -111,7 +112,7 @@ impl Store {
             true
         };
         let mut all = true;
-        if from <= self.base.at()
+        if from.0 <= self.base.at()
             && let Some(mut history) = self.base.walk(walk.base.take(), from, through)
         {
             while let Some(version) = history.peek() {
@@ -126,12 +127,9 @@ impl Store {
             walk.base = Some(history.pause());
         }
         if all {
-            self.history_in_memory(&KeyRange::all(), from, through, &mut |version| {
-                all = take(version);
-                all
-            });
+            self.history_in_memory(&KeyRange::all(), from, through, usize::MAX, &mut take);
         }
-        walk.from = newest.filter(|_| !all).unwrap_or(through).next();
+        walk.from = next.unwrap_or((through.next(), 0));
     }
 }
 

@@ -27,117 +27,132 @@ impl Store {
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) {
-        if from > through {
-            return;
-        }
-        if from <= self.base.at() && !self.base.history(range, from, through, each) {
-            return;
-        }
-        self.history_in_memory(range, from, through, each);
+        self.history_some(range, (from, 0), through, usize::MAX, each);
     }
 
-    /// As [`Store::history`], without the base.
+    /// As [`Store::history`], but can begin within a revision, and skips at most `skipped_max` versions of other keys in each
+    /// layer. Returns the position of the first version that `each` has not accepted; `None` if there is none.
+    pub fn history_some(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        skipped_max: usize,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> Option<Position> {
+        let mut rejected = None;
+        let mut accepts = |version: VersionRef<'_>| {
+            rejected = (!each(version)).then(|| version.position());
+            rejected.is_none()
+        };
+        if from.0 > through
+            || from.0 <= self.base.at() && !self.base.history(range, from, through, &mut accepts)
+        {
+            return rejected;
+        }
+        self.history_in_memory(range, from, through, skipped_max, each)
+    }
+
+    /// As [`Store::history_some`], without the base.
     pub(super) fn history_in_memory(
         &self,
         range: &KeyRange,
-        from: Revision,
+        from: Position,
         through: Revision,
+        skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) {
-        if let Some(frozen) = self.frozen()
-            && from <= self.floor()
-            && !frozen.history(range, from, through.min(self.floor()), each)
-        {
-            return;
-        }
-        self.active.history(range, from, through, each);
+    ) -> Option<Position> {
+        let frozen = self.frozen().filter(|_| from.0 <= self.floor());
+        let mut layers = frozen.map(|layer| &**layer).into_iter().chain([&self.active]);
+        layers.find_map(|layer| layer.history(range, from, through, skipped_max, each))
     }
 }
 
 impl Layer {
-    /// As [`Store::history`], for this layer only. Returns whether to continue with the next one.
+    /// As [`Store::history_some`], for this layer only.
     fn history(
         &self,
         range: &KeyRange,
-        from: Revision,
+        from: Position,
         through: Revision,
+        skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> bool {
+    ) -> Option<Position> {
         if let Some(key) = range.as_single() {
-            return self.entry(key).is_none_or(|entry| {
-                versions(entry, from, through).all(|version| each(version.view(entry.key())))
-            });
+            let entry = self.entry(key)?;
+            let mut versions = versions(entry, from, through);
+            return versions.find(|it| !each(it.view(entry.key()))).map(Version::position);
         }
-        let Some((first, last)) = self.ranks(range) else { return true };
+        let (first, last) = self.ranks(range)?;
         let keys = (last.keys - first.keys) as usize;
         let merge_cost = keys * KEY_COST;
         if keys == 0 {
-            return true;
+            return None;
         }
-        if keys <= MERGE_KEYS_MAX
-            && self.revisions.about((from, 0), through, merge_cost) >= merge_cost
-        {
+        if keys <= MERGE_KEYS_MAX && self.revisions.about(from, through, merge_cost) >= merge_cost {
             self.merge_history(range, from, through, each)
         } else {
-            self.walk_history(range, from, through, each)
+            self.walk_history(range, from, through, skipped_max, each)
         }
     }
 
     fn walk_history(
         &self,
         range: &KeyRange,
-        from: Revision,
+        from: Position,
         through: Revision,
+        skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> bool {
-        let all = *range == KeyRange::all();
-        for (position, slot) in self.revisions.from((from, 0)) {
-            if position.0 > through {
-                return true;
+    ) -> Option<Position> {
+        let (all, mut skipped) = (*range == KeyRange::all(), 0);
+        for (position, slot) in self.revisions.from(from).take_while(|(at, _)| at.0 <= through) {
+            if skipped == skipped_max {
+                return Some(position);
             }
             let entry = self.slots.get(slot);
             if !all && !range.contains(entry.key()) {
+                skipped += 1;
                 continue;
             }
             let version = entry.version_at(position).expect("the revision index is exact");
             if !each(version.view(entry.key())) {
-                return false;
+                return Some(position);
             }
         }
-        true
+        None
     }
 
     fn merge_history(
         &self,
         range: &KeyRange,
-        from: Revision,
+        from: Position,
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> bool {
+    ) -> Option<Position> {
         let mut next: BinaryHeap<Reverse<(Position, SlotId, usize)>> = BinaryHeap::new();
         let within = |entry: &KeyEntry, at: usize| {
             entry.versions.get(at).map(Version::position).filter(|p| p.0 <= through)
         };
         self.visit(range, false, &mut |slot, entry| {
-            let at = entry.versions.before((from, 0));
+            let at = entry.versions.before(from);
             next.extend(within(entry, at).map(|position| Reverse((position, slot, at))));
             true
         });
-        while let Some(Reverse((_, slot, at))) = next.pop() {
+        while let Some(Reverse((position, slot, at))) = next.pop() {
             let entry = self.slots.get(slot);
             let version = entry.versions.get(at).expect("just seen");
             if !each(version.view(entry.key())) {
-                return false;
+                return Some(position);
             }
             let at = at + 1;
             next.extend(within(entry, at).map(|position| Reverse((position, slot, at))));
         }
-        true
+        None
     }
 }
 
-fn versions(entry: &KeyEntry, from: Revision, through: Revision) -> impl Iterator<Item = &Version> {
-    let first = entry.versions.before((from, 0));
+fn versions(entry: &KeyEntry, from: Position, through: Revision) -> impl Iterator<Item = &Version> {
+    let first = entry.versions.before(from);
     (first..)
         .map_while(|at| entry.versions.get(at))
         .take_while(move |version| version.modified() <= through)

@@ -47,7 +47,7 @@ pub use version::{Position, VersionRef};
 use std::fmt;
 
 use crate::keys::{KeyRange, LeaseId, Revision};
-use crate::redo::Change;
+use crate::redo::SeenChange;
 use compact::Collected;
 use freeze::Frozen;
 use index::InsertPath;
@@ -143,12 +143,12 @@ impl Store {
     }
 
     /// Adds the version of a redo record.
-    pub fn install(&mut self, at: Position, key: &[u8], change: &Change) {
+    pub fn install(&mut self, at: Position, key: &[u8], change: SeenChange<'_>) {
         match change {
-            Change::Put { value, create, version, lease } => {
-                self.install_put(at, key, value, *create, *version, *lease);
+            SeenChange::Put { value, create, version, lease } => {
+                self.install_put(at, key, value, create, version, lease);
             }
-            Change::Delete => self.install_delete(at, key),
+            SeenChange::Delete => self.install_delete(at, key),
         }
     }
 

@@ -146,23 +146,24 @@ impl OwnedBase {
     pub(super) fn history(
         &self,
         range: &KeyRange,
-        from: Revision,
+        from: Position,
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> bool {
         let Some(base) = &self.base else { return true };
-        base.history(&self.parts(range), from, through.min(base.at())).flatten().all(each)
+        base.history_from(&self.parts(range), from, through.min(base.at())).flatten().all(each)
     }
 
     /// Reads all owned versions in the order of their positions, or continues at the position `left`.
     pub(super) fn walk(
         &self,
         left: Option<HistoryMerge>,
-        from: Revision,
+        from: Position,
         through: Revision,
     ) -> Option<History<'_>> {
         let base = self.base.as_ref()?;
-        let begin = || base.history(&self.parts(&KeyRange::all()), from, through.min(base.at()));
+        let begin =
+            || base.history_from(&self.parts(&KeyRange::all()), from, through.min(base.at()));
         Some(left.map_or_else(begin, |left| base.resume(left)))
     }
 

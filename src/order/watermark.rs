@@ -23,6 +23,10 @@ struct Apart<T>(T);
 /// How long [`Order::note_hang`] counts: some ticks.
 const HANG_MS: u64 = 500;
 
+/// How long [`Order::note_applying`] counts. A follower can wait indefinitely for permission to apply the last part, and the
+/// quorum can need its checkpoint meanwhile.
+const APPLYING_MS: u64 = if cfg!(any(test, feature = "sim")) { 200 } else { 10_000 };
+
 /// What all cores of a member share. Every access is sequentially consistent: the proof of R2 needs
 /// one order over the counter, the lanes' bounds and the published watermark.
 #[derive(Debug)]
@@ -50,6 +54,8 @@ pub struct Order {
     copied_until_ms: AtomicU64,
     /// Until this time, a log of this member counts as hanging.
     hangs_until_ms: AtomicU64,
+    /// The large revision of which a core last applied a part, and until when that counts.
+    applying: (AtomicI64, AtomicU64),
     usage: Arc<Usage>,
     leader: Arc<Leader>,
     pins: Arc<Pins>,
@@ -74,6 +80,7 @@ impl Order {
             wants_checkpoint: AtomicBool::new(false),
             copied_until_ms: AtomicU64::new(0),
             hangs_until_ms: AtomicU64::new(0),
+            applying: Default::default(),
             usage: Arc::default(),
             leader: Arc::default(),
             pins: Arc::default(),
@@ -234,6 +241,19 @@ impl Order {
     #[must_use]
     pub fn hangs(&self, now_ms: u64) -> bool {
         now_ms < self.hangs_until_ms.load(Relaxed)
+    }
+
+    /// A core has applied a part of the large revision `at`.
+    pub fn note_applying(&self, at: Revision, now_ms: u64) {
+        self.applying.0.store(at.0, SeqCst);
+        self.applying.1.fetch_max(now_ms + APPLYING_MS, SeqCst);
+    }
+
+    /// Whether a large revision is partly applied. Work that is O(versions above W) should wait until W has passed it.
+    #[must_use]
+    pub fn is_applying(&self, now_ms: u64) -> bool {
+        let (at, until_ms) = &self.applying;
+        now_ms < until_ms.load(SeqCst) && self.watermark().0 < at.load(SeqCst)
     }
 
     /// How many bytes the store has in use.

@@ -132,9 +132,8 @@ variants! { Refusal {
     3 Compacted,
     4 FutureRevision,
     35 TooLong,
-    36 DeletesTooMuch,
+    36 KeepsTooMuch,
     37 ReadsTooMuch,
-    38 KeepsTooMuch,
 } }
 
 variants! { MemberError {

@@ -46,8 +46,7 @@ use crate::txn::Refusal;
 const FRAME_BYTES: usize = 1 << 20;
 
 /// Longer messages are not sent. The longest ones are log entries: the records of a turn, and one
-/// that deletes up to [`DELETED_BYTES_MAX`](crate::txn::DELETED_BYTES_MAX) or writes up to
-/// [`REQUEST_BYTES_MAX`](crate::sizes::REQUEST_BYTES_MAX).
+/// that writes up to [`REQUEST_BYTES_MAX`](crate::sizes::REQUEST_BYTES_MAX).
 const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
 
 /// In place of a longer answer, an error is sent. Only lists of leases, and of the keys of a lease,

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::fields::{Field, Reader, Tagged};
 use super::{
-    Change, Configuration, Control, DELETE, EPOCH, MARKED_MEMBERS, MEMBERS, NO_OP, PUT, REVOKE,
-    Record, WRITE, Write,
+    Change, Configuration, Control, DELETE, EPOCH, MARKED_MEMBERS, MEMBERS, NO_OP, PART, PUT, Part,
+    REVOKE, Record, WRITE, Write,
 };
 use crate::keys::{LeaseId, Revision};
 use crate::release::{RECORDS, Release};
@@ -31,7 +31,7 @@ pub enum Malformed {
 /// A record that was read from a batch. The frequent kinds borrow from the batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Seen<'a> {
-    /// As [`Record::Write`].
+    /// As [`Record::Write`], or a [part](Writes::part) of a large revision.
     Write {
         /// Its revision.
         revision: Revision,
@@ -59,10 +59,12 @@ pub struct Writes<'a> {
     /// Number of the writes after that, and their encoding.
     left: usize,
     bytes: &'a [u8],
+    /// Their place in a large revision; `None` if they are the whole revision.
+    pub part: Option<Part>,
 }
 
 /// A key and its new version.
-type SeenWrite<'a> = (&'a [u8], SeenChange<'a>);
+pub type SeenWrite<'a> = (&'a [u8], SeenChange<'a>);
 
 /// As [`Change`], borrowed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,6 +82,19 @@ pub enum SeenChange<'a> {
     },
     /// A tombstone: the key is deleted.
     Delete,
+}
+
+impl Change {
+    /// Borrows the change.
+    #[must_use]
+    pub fn borrowed(&self) -> SeenChange<'_> {
+        match *self {
+            Change::Put { ref value, create, version, lease } => {
+                SeenChange::Put { value, create, version, lease }
+            }
+            Change::Delete => SeenChange::Delete,
+        }
+    }
 }
 
 impl<'a> SeenChange<'a> {
@@ -100,7 +115,23 @@ impl<'a> SeenChange<'a> {
     }
 }
 
-impl Writes<'_> {
+impl<'a> Writes<'a> {
+    /// `bytes` must be `count` valid writes.
+    pub(super) fn encoded(count: usize, bytes: &'a [u8]) -> Writes<'a> {
+        Writes { first: None, left: count, bytes, part: None }
+    }
+
+    /// Whether these are the last writes of their revision.
+    #[must_use]
+    pub fn completes(&self) -> bool {
+        self.part.is_none_or(|part| part.is_last)
+    }
+
+    /// The writes with their sub-revisions.
+    pub fn numbered(self) -> impl Iterator<Item = (u32, SeenWrite<'a>)> {
+        (self.part.map_or(0, |part| part.first_sub)..).zip(self)
+    }
+
     /// Whether no write is left.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -146,6 +177,12 @@ impl<'a> Iterator for Writes<'a> {
     }
 }
 
+/// The part of a large revision in a log entry, if it has one. A part is always alone in its entry. O(1).
+#[must_use]
+pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
+    Reader::new(entry.strip_prefix(&[PART])?).part().ok()
+}
+
 impl<'a> Reader<'a> {
     /// The next record, or `None` at the end.
     ///
@@ -157,6 +194,10 @@ impl<'a> Reader<'a> {
         }
         let record = match self.byte()? {
             WRITE => Seen::Write { revision: Field::get(self)?, writes: self.writes()? },
+            PART => {
+                let (revision, part) = self.part()?;
+                Seen::Write { revision, writes: Writes { part: Some(part), ..self.writes()? } }
+            }
             REVOKE => Seen::Revoke {
                 at: Field::get(self)?,
                 lease: Field::get(self)?,
@@ -217,6 +258,12 @@ impl<'a> Reader<'a> {
         Ok(control)
     }
 
+    fn part(&mut self) -> Result<(Revision, Part), Malformed> {
+        let revision = Field::get(self)?;
+        let first_sub = u32::try_from(self.number()?).map_err(|_| self.malformed())?;
+        Ok((revision, Part { first_sub, is_last: Field::get(self)? }))
+    }
+
     fn writes(&mut self) -> Result<Writes<'a>, Malformed> {
         let count = self.count()?;
         let first = if count > 0 { Some(self.write()?) } else { None };
@@ -224,7 +271,7 @@ impl<'a> Reader<'a> {
         for _ in 0..left {
             self.write()?;
         }
-        Ok(Writes { first, left, bytes: &self.bytes[from..self.at] })
+        Ok(Writes { first, left, bytes: &self.bytes[from..self.at], part: None })
     }
 
     #[inline]

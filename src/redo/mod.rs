@@ -4,11 +4,13 @@
 //! One Raft entry holds the records of one turn, one after the other. Numbers are LEB128 varints,
 //! byte strings begin with their length.
 
+mod chunks;
 mod decode;
 pub mod fields;
 mod text;
 
-pub use decode::{Malformed, Seen, SeenChange, Writes};
+pub use chunks::{CHUNK_BYTES, CHUNK_WRITES, Chunk, Chunks, Part};
+pub use decode::{Malformed, Seen, SeenChange, SeenWrite, Writes, part_in};
 pub use fields::Reader;
 
 use std::collections::BTreeMap;
@@ -258,6 +260,7 @@ const NO_OP: u8 = 7;
 const EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
 const MARKED_MEMBERS: u8 = 13;
+const PART: u8 = 15;
 /// A grant, and the same with one more number, which has no meaning.
 #[cfg(any(test, feature = "sim", feature = "next-release"))]
 const GRANTS: [u8; 2] = [3, 20];
@@ -297,13 +300,15 @@ pub fn delete(out: &mut Vec<u8>, key: &[u8]) {
 
 fn writes(out: &mut Vec<u8>, writes: &[Write]) {
     number(out, writes.len() as u64);
-    for write in writes {
-        match &write.change {
-            Change::Put { value, create, version, lease } => {
-                put(out, &write.key, value, *create, *version, *lease);
-            }
-            Change::Delete => delete(out, &write.key),
+    writes.iter().for_each(|it| write(out, it));
+}
+
+fn write(out: &mut Vec<u8>, write: &Write) {
+    match &write.change {
+        Change::Put { value, create, version, lease } => {
+            put(out, &write.key, value, *create, *version, *lease);
         }
+        Change::Delete => delete(out, &write.key),
     }
 }
 

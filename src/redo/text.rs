@@ -5,7 +5,7 @@ use std::fmt;
 
 use cored_proto::etcdserverpb as pb;
 
-use super::{Auth, Configuration, Control, FOLLOWS, FULL_DISK, Record, Seen, SeenChange};
+use super::{Auth, Configuration, Control, FOLLOWS, FULL_DISK, Part, Record, Seen, SeenChange};
 use crate::keys::{LeaseId, Revision, ShownKey};
 use crate::release::{ClusterVersion, Downgrade};
 
@@ -29,7 +29,12 @@ impl fmt::Display for Seen<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Seen::Write { revision, writes } => {
-                write!(out, "write at {revision}: ")?;
+                write!(out, "write at {revision}")?;
+                if let Some(Part { first_sub, is_last }) = writes.part {
+                    let last = if is_last { "last " } else { "" };
+                    write!(out, ", {last}part from {first_sub}")?;
+                }
+                out.write_str(": ")?;
                 list(out, *writes, change)
             }
             Seen::Revoke { at, lease, writes } => {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use crate::keys::{KeyRange, Revision};
 use crate::mvcc::base::Base;
-use crate::mvcc::{Batch, Store};
+use crate::mvcc::{Batch, Position, Store};
 use crate::redo::{SeenChange, Writes};
 use crate::route::RangeMap;
 use crate::shard::Shard;
@@ -28,21 +28,23 @@ const BATCH_BYTES: usize = 4 << 20;
 /// Collects the writes of a lane in batches.
 #[derive(Debug, Default)]
 pub(super) struct Collector {
-    newest: Revision,
+    /// The revision and the first sub-revision of the last record.
+    newest: Position,
     batch: Option<Batch>,
 }
 
 impl Collector {
     /// Adds the writes of one record. Returns false if there can be no draft.
     pub(super) fn write(&mut self, at: Revision, writes: Writes<'_>) -> bool {
-        if at <= self.newest {
+        let first = (at, writes.part.map_or(0, |part| part.first_sub));
+        if first <= self.newest {
             // The revision was used twice: the earlier records with it are void.
             return false;
         }
-        self.newest = at;
+        self.newest = first;
         // An eighth more, for headers and for the last record, which can exceed the limit.
         let batch = self.batch.get_or_insert_with(|| Batch::with_capacity(BATCH_BYTES / 8 * 9));
-        for (sub, (key, change)) in (0..).zip(writes) {
+        for (sub, (key, change)) in writes.numbered() {
             let at = (at, sub);
             match change {
                 SeenChange::Put { value, create, version, lease } => {

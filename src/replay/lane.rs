@@ -51,7 +51,10 @@ struct Section {
     term: u64,
     /// Index of its first entry.
     from: u64,
+    /// The complete revisions.
     runs: Runs,
+    /// The highest revision, even if its last part is missing.
+    newest: Revision,
 }
 
 /// How a record follows those before it.
@@ -181,7 +184,7 @@ impl LaneRead {
     ) -> Result<(), RecoverError> {
         self.bytes += data.len() as u64;
         if self.sections.last().is_none_or(|section| section.term != term) {
-            self.sections.push(Section { term, from: index, runs: Runs::default() });
+            self.sections.push(Section { term, from: index, ..Section::default() });
         }
         let mut reader = Reader::new(data);
         let malformed = |source| RecoverError::Entry { lane: lane.0, index, source };
@@ -213,7 +216,8 @@ impl LaneRead {
                 continue;
             }
             let section = self.sections.last_mut().expect("one for each term");
-            if !section.runs.push(revision) {
+            section.newest = revision;
+            if writes.completes() && !section.runs.push(revision) {
                 return Err(RecoverError::Order { lane: lane.0, index, revision });
             }
             if let Some(collector) = &mut self.collector
@@ -234,8 +238,7 @@ impl LaneRead {
     /// removed from a draft.
     pub(super) fn is_kept(&self, lane: LaneId, epochs: &Epochs) -> bool {
         let limit = |term| epochs.limit(lane, term).unwrap_or(Revision::MAX);
-        let is_kept =
-            |section: &Section| section.runs.last().is_none_or(|last| last <= limit(section.term));
+        let is_kept = |section: &Section| section.newest <= limit(section.term);
         // A control record is void if its stamp is above the limit.
         let takes_effect = |(index, record): &(u64, Record)| {
             let section = self.sections.iter().rev().find(|section| section.from <= *index);
@@ -247,7 +250,7 @@ impl LaneRead {
 
     /// The highest revision in the lane, also if it is void.
     pub(super) fn newest(&self) -> Revision {
-        let newest = self.sections.iter().filter_map(|section| section.runs.last());
+        let newest = self.sections.iter().map(|section| section.newest);
         newest.max().unwrap_or(Revision::ZERO)
     }
 
@@ -258,7 +261,7 @@ impl LaneRead {
         epochs: &Epochs,
     ) -> Result<Runs, RecoverError> {
         let mut kept = Runs::default();
-        for Section { term, from, runs } in self.sections.drain(..) {
+        for Section { term, from, runs, .. } in self.sections.drain(..) {
             let limit = epochs.limit(lane, term).unwrap_or(Revision::MAX);
             if !kept.append(&runs, limit) {
                 let revision = runs.first().expect("it has a revision that does not ascend");

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! In a lane, revisions ascend, except those that an epoch voided. So there is one cursor for each lane, and
-//! the one with the lowest revision is next. A control record comes after the revision of its stamp.
+//! the one with the lowest revision is next. A control record comes after the revision of its stamp. A large revision has
+//! several consecutive records in one lane, and counts only with the last one (R16).
 
 pub mod alone;
 mod draft;
@@ -33,7 +34,7 @@ pub use start::{
 use crate::keys::{LaneId, LeaseId, Revision};
 use crate::lane::{Committed, Cut};
 use crate::order::{EpochRecord, Epochs, Runs, epoch};
-use crate::redo::{Reader, Record, Seen, Writes};
+use crate::redo::{self, Reader, Record, Seen, Writes};
 
 /// Committed entries of one lane in their order. All cores share them; the last one that has read them frees
 /// their memory.
@@ -42,7 +43,7 @@ pub type CommittedEntries = Arc<Vec<Committed>>;
 /// The next record in the order.
 #[derive(Debug)]
 pub enum Item<'a> {
-    /// The writes of one revision. If they are the deletions of a lease that ended, with that lease.
+    /// The writes of one revision, or a part of them. If they are the deletions of a lease that ended, with that lease.
     Writes(Revision, Option<LeaseId>, Writes<'a>),
     /// A change of control state. Also the end of a lease that had no key, or whose deletions are already installed.
     Control(&'a Record),
@@ -53,7 +54,7 @@ pub enum Item<'a> {
 pub struct Merge {
     /// Everything up to this revision is installed.
     at: Revision,
-    /// The revision of the last writes that were visited. It is above `at` while a step is not finished.
+    /// The last revision that was visited completely. It is above `at` while a step is not finished.
     visited: Revision,
     /// See [`Merge::missing`].
     missing: Option<Revision>,
@@ -69,6 +70,8 @@ struct Lane {
     newest: u64,
     /// All records up to the end of this entry are installed or void.
     passed: Cut,
+    /// The term and the number of the latest large revision whose last part was received.
+    completed: Option<(u64, Revision)>,
 }
 
 /// The position of a record in the pieces of a lane.
@@ -134,6 +137,11 @@ impl Merge {
         let known = (lane.newest + 1 - first) as usize;
         let piece = if known > 0 { Arc::new(piece[known..].to_vec()) } else { piece };
         lane.newest = last;
+        let completed = |entry: &Committed| {
+            let (revision, part) = redo::part_in(&entry.data)?;
+            part.is_last.then_some((entry.term, revision))
+        };
+        lane.completed = piece.iter().rev().find_map(completed).or(lane.completed);
         lane.pieces.push_back(piece);
     }
 
@@ -172,7 +180,9 @@ impl Merge {
             while let Some(next) = cursor.step(self.at, &self.epochs)
                 && cursor.term() <= term_max
             {
-                if let Next::Writes(revision, ..) = next {
+                if let Next::Writes(revision, _, writes) = next
+                    && writes.completes()
+                {
                     assert!(
                         runs.push(revision),
                         "{number:?}: {revision:?} is not above those before"
@@ -187,6 +197,9 @@ impl Merge {
     /// Visits the next records up to revision `upto`, of about `bytes_max` bytes together. All records up to there
     /// must have been received. Returns whether `upto` was reached; then [`Merge::at`] is `upto`. Never goes
     /// past a [missing](Merge::missing) revision.
+    ///
+    /// If `upto` is reached and followed by a large revision that is committed, all parts of that one except the last are
+    /// visited, too. No epoch can void them (R5), and this way followers apply them at the same time as the leader.
     pub fn step(
         &mut self,
         upto: Revision,
@@ -210,16 +223,23 @@ impl Merge {
             let Some((cursor, next)) = lowest else { break true };
             let (revision, is_control) = next.as_ref().map(Next::order).expect("just filtered");
             let is_after_gap = !is_control && revision > self.at.max(self.visited).next();
-            if revision > upto || is_after_gap {
+            let is_early = revision == upto.next()
+                && matches!(next, Some(Next::Writes(.., writes)) if !writes.completes())
+                && cursor.completed == Some((cursor.term(), revision));
+            if revision > upto && !is_early || is_after_gap {
                 break true;
             }
             if bytes >= bytes_max {
-                break false;
+                break revision > upto;
             }
             match next.take().expect("just seen") {
                 Next::Writes(revision, ended, writes) => {
-                    bytes += writes.len_bytes();
-                    self.visited = revision;
+                    if writes.completes() {
+                        bytes += writes.len_bytes();
+                        self.visited = revision;
+                    } else {
+                        bytes += writes.len_bytes().max(redo::CHUNK_BYTES);
+                    }
                     visit(Item::Writes(revision, ended, writes));
                 }
                 Next::Control(_, record) => visit(Item::Control(&record)),
@@ -269,13 +289,23 @@ struct LaneCursor<'a> {
     /// Records of this entry above this revision are void.
     limit: Revision,
     passed: Cut,
+    /// Whether the record that was returned last leaves its revision incomplete. A cut must not be within a revision.
+    is_within_revision: bool,
+    completed: Option<(u64, Revision)>,
 }
 
 impl<'a> LaneCursor<'a> {
     fn new(number: LaneId, lane: &'a Lane) -> LaneCursor<'a> {
-        let Lane { pieces, position, passed, .. } = lane;
-        let (position, passed) = (*position, *passed);
-        LaneCursor { number, pieces, position, reader: None, limit: Revision::MAX, passed }
+        LaneCursor {
+            number,
+            pieces: &lane.pieces,
+            position: lane.position,
+            reader: None,
+            limit: Revision::MAX,
+            passed: lane.passed,
+            is_within_revision: false,
+            completed: lane.completed,
+        }
     }
 
     /// The term of the record that was returned last.
@@ -303,7 +333,9 @@ impl<'a> LaneCursor<'a> {
             // All entries were checked before: when they came from another member, or were read from the log.
             let Some(seen) = reader.record().expect("a batch of redo records") else {
                 let entry = &self.pieces[self.position.piece][self.position.entry];
-                self.passed = Cut { index: entry.index, term: entry.term };
+                if !std::mem::take(&mut self.is_within_revision) {
+                    self.passed = Cut { index: entry.index, term: entry.term };
+                }
                 self.position =
                     RecordPosition { entry: self.position.entry + 1, at: 0, ..self.position };
                 self.reader = None;
@@ -311,6 +343,7 @@ impl<'a> LaneCursor<'a> {
             };
             match seen {
                 Seen::Write { revision, writes } if revision > at && revision <= self.limit => {
+                    self.is_within_revision = !writes.completes();
                     return Some(Next::Writes(revision, None, writes));
                 }
                 Seen::Write { .. } => {}

@@ -69,7 +69,7 @@ fn records_in(data: &[u8]) -> impl Iterator<Item = Seen<'_>> {
 /// The revision of the last writes in an entry.
 fn last_revision_in(data: &[u8]) -> Option<Revision> {
     let revisions = records_in(data).filter_map(|seen| match seen {
-        Seen::Write { revision, .. } => Some(revision),
+        Seen::Write { revision, writes } if writes.completes() => Some(revision),
         Seen::Revoke { at, writes, .. } if !writes.is_empty() => Some(at),
         _ => None,
     });
@@ -87,7 +87,7 @@ fn epoch_in(data: &[u8]) -> Option<u64> {
 /// Whether an entry has a record whose effect clients can see without a leader.
 fn has_visible(data: &[u8]) -> bool {
     records_in(data).any(|seen| match seen {
-        Seen::Write { .. } => true,
+        Seen::Write { writes, .. } => writes.completes(),
         Seen::Revoke { writes, .. } => !writes.is_empty(),
         Seen::Other(Record::Control { control, .. }) => {
             matches!(control, Control::Auth(_) | Control::Compact(_) | Control::Alarm { .. })

@@ -10,7 +10,8 @@ use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::lease;
 use crate::mvcc::VersionRef;
 use crate::redo;
-use crate::request::Reply;
+use crate::request::{Reply, Request};
+use crate::txn::reads::Budget;
 use crate::txn::{self, Footprint, REPEATED_KEYS_MAX, Refusal, State};
 
 /// What the evaluation of a request needs besides the keys of the shard.
@@ -22,8 +23,6 @@ pub struct Context<'a> {
     pub compacted: Revision,
     /// The newest revision that a client can know: the watermark, or the highest revision that is installed here.
     pub current: Revision,
-    /// Whether the cluster has no other member; see [`State::is_alone`].
-    pub is_alone: bool,
 }
 
 /// The result of a request.
@@ -70,6 +69,23 @@ impl Shard {
         redo::put(batch, &put.key, value, create, version, lease);
         self.changed((at, 0), &put.key, lease, outgoing);
         Ok(Outcome { reply: Reply::Put(reply), revision: Some(at) })
+    }
+
+    /// Whether the deletions of a request, on all its branches, can exceed one chunk. Reads at most that many keys.
+    #[must_use]
+    pub fn deletes_much(&self, request: &Request) -> bool {
+        let mut budget = Budget::default();
+        let mut exceeds = |delete: &pb::DeleteRangeRequest| {
+            !delete.range_end.is_empty() && {
+                let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+                budget.list(&self.store, &keys, &mut |_| {}).is_some()
+            }
+        };
+        match request {
+            Request::DeleteRange(delete) => exceeds(delete),
+            Request::Txn(txn) => any_delete(txn, &mut exceeds),
+            _ => false,
+        }
     }
 
     /// Runs a transaction whose keys all belong to this shard.
@@ -126,6 +142,14 @@ impl Shard {
     }
 }
 
+fn any_delete(txn: &pb::TxnRequest, test: &mut dyn FnMut(&pb::DeleteRangeRequest) -> bool) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestDeleteRange(delete)) => test(delete),
+        Some(Op::RequestTxn(nested)) => any_delete(nested, test),
+        _ => false,
+    })
+}
+
 /// A key that a transaction changed.
 struct Changed {
     key: Bytes,
@@ -166,11 +190,7 @@ impl State for ShardState<'_, '_> {
         self.shard.store.scan(range, at, visit);
     }
 
-    fn bytes(&self) -> usize {
-        self.shard.store.bytes_in_use()
-    }
-
-    fn count(&self, range: &KeyRange, at: Option<Revision>) -> i64 {
+    fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64 {
         self.shard.store.count(range, at) as i64
     }
 
@@ -186,19 +206,23 @@ impl State for ShardState<'_, '_> {
         self.context.current
     }
 
-    fn is_alone(&self) -> bool {
-        self.context.is_alone
-    }
-
-    fn put(&mut self, at: Revision, sub: u32, key: &[u8], value: &[u8], lease: LeaseId) {
+    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) {
+        let sub = self.changed.len() as u32;
         let (create, version) = self.shard.store.put((at, sub), key, value, lease);
         let value = Bytes::copy_from_slice(value);
         let put = Some(ChangedTo { value, create, version, lease });
         self.changed.push(Changed { key: Bytes::copy_from_slice(key), put });
     }
 
-    fn delete(&mut self, at: Revision, sub: u32, key: &[u8]) {
-        self.shard.store.delete((at, sub), key);
-        self.changed.push(Changed { key: Bytes::copy_from_slice(key), put: None });
+    fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
+        let (store, first) = (&mut self.shard.store, self.changed.len());
+        store.scan(range, None, &mut |row| {
+            self.changed.push(Changed { key: Bytes::copy_from_slice(row.key), put: None });
+            true
+        });
+        for (sub, deleted) in self.changed.iter().enumerate().skip(first) {
+            store.delete((at(), sub as u32), &deleted.key);
+        }
+        self.changed.len() - first
     }
 }

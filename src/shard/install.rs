@@ -3,7 +3,7 @@
 
 use crate::keys::{CoreId, KeyRange, LeaseId, Revision};
 use crate::mvcc::{Position, VersionRef};
-use crate::redo::{Change, SeenChange, Write};
+use crate::redo::{Part, SeenChange, Write};
 use crate::watch::{Event, Matched, WatcherId};
 
 use super::Shard;
@@ -16,16 +16,35 @@ pub struct Outgoing {
     matching: Vec<(WatcherId, bool)>,
 }
 
+impl Outgoing {
+    /// Adds an event for the watchers in `matching`.
+    fn push(&mut self, event: &Event) {
+        self.matching.sort_unstable_by_key(|(watcher, _)| *watcher);
+        for of_core in self.matching.chunk_by(|a, b| a.0.core == b.0.core) {
+            let watchers = of_core.iter().map(|(watcher, _)| watcher.number).collect();
+            self.events.push((of_core[0].0.core, Matched { event: event.clone(), watchers }));
+        }
+    }
+}
+
 impl Shard {
-    /// Installs changes of revision `at` that this shard has not evaluated, each with its sub-revision.
-    pub fn install(&mut self, at: Revision, writes: &[(u32, Write)], outgoing: &mut Outgoing) {
-        for (sub, write) in writes {
-            self.store.install((at, *sub), &write.key, &write.change);
-            let lease = match write.change {
-                Change::Put { lease, .. } => lease,
-                Change::Delete => LeaseId::NONE,
-            };
-            self.changed((at, *sub), &write.key, lease, outgoing);
+    /// Applies changes of revision `at` that this shard has not evaluated, each with its sub-revision. `part` is their
+    /// place in a large revision.
+    pub fn install(
+        &mut self,
+        at: Revision,
+        part: Option<Part>,
+        writes: &[(u32, Write)],
+        outgoing: &mut Outgoing,
+    ) {
+        for (sub, Write { key, change }) in writes {
+            match part {
+                None => self.install_seen((at, *sub), key, change.borrowed(), outgoing),
+                Some(_) => self.apply_large((at, *sub), key, change.borrowed()),
+            }
+        }
+        if part.is_some_and(|part| part.is_last) {
+            self.end_large(at, outgoing);
         }
     }
 
@@ -37,17 +56,35 @@ impl Shard {
         change: SeenChange<'_>,
         outgoing: &mut Outgoing,
     ) {
-        match change {
-            SeenChange::Put { value, create, version, lease } => {
-                self.store.install_put(at, key, value, create, version, lease);
-            }
-            SeenChange::Delete => self.store.install_delete(at, key),
-        }
+        self.store.install(at, key, change);
         self.changed(at, key, change.lease(), outgoing);
+    }
+
+    /// Applies one change of a large revision. It creates no event: all of them would be in memory together, and be sent in
+    /// one turn. [`Shard::end_large`] must follow the last change.
+    pub fn apply_large(&mut self, at: Position, key: &[u8], change: SeenChange<'_>) {
+        self.store.install(at, key, change);
+        self.attached.bind(key, change.lease());
+        let (lowest, highest) = self.large_keys.get_or_insert_with(|| (key.to_vec(), key.to_vec()));
+        if key > &highest[..] {
+            key.clone_into(highest);
+        } else if key < &lowest[..] {
+            key.clone_into(lowest);
+        }
+    }
+
+    /// The large revision `at` is applied: tells the watchers that it may concern to read it from the history.
+    pub fn end_large(&mut self, at: Revision, outgoing: &mut Outgoing) {
+        let Some((start, highest)) = self.large_keys.take() else { return };
+        outgoing.matching.clear();
+        let keys = KeyRange { start, ..KeyRange::single(&highest) };
+        self.registry.overlapping(&keys, &mut outgoing.matching);
+        outgoing.push(&Event::placeholder(at));
     }
 
     /// Removes all changes above `at`, as if they had never been installed.
     pub fn drop_above(&mut self, at: Revision) {
+        self.large_keys = None;
         let mut keys = Vec::new();
         self.store.history(&KeyRange::all(), at.next(), Revision::MAX, &mut |version| {
             keys.push(version.key.to_vec());
@@ -78,7 +115,7 @@ impl Shard {
     }
 
     fn announce(&mut self, at: Position, key: &[u8], outgoing: &mut Outgoing) {
-        let Outgoing { events, matching } = outgoing;
+        let matching = &mut outgoing.matching;
         matching.clear();
         self.registry.matching(key, matching);
         if matching.is_empty() {
@@ -90,11 +127,7 @@ impl Shard {
         let version = self.store.version_at(key, at).expect("just installed");
         let mut event = self.event(version, wants_previous);
         event.lacks_previous = wants_previous && self.store.bad_reads() != bad_reads;
-        matching.sort_unstable_by_key(|(watcher, _)| *watcher);
-        for of_core in matching.chunk_by(|a, b| a.0.core == b.0.core) {
-            let watchers = of_core.iter().map(|(watcher, _)| watcher.number).collect();
-            events.push((of_core[0].0.core, Matched { event: event.clone(), watchers }));
-        }
+        outgoing.push(&event);
     }
 
     /// The event of a version, with the previous version if `previous` is set.

@@ -30,6 +30,8 @@ pub struct Shard {
     attached: lease::AttachedKeys,
     registry: Registry,
     sampler: Sampler,
+    /// While a large revision is applied: the lowest and the highest key that it has changed here.
+    large_keys: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 /// A part of a range that moves to another shard. Its size is bounded.

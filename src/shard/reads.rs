@@ -9,7 +9,8 @@ use prost::encoding::encoded_len_varint;
 use super::Shard;
 use super::evaluate::Context;
 use crate::keys::{KeyRange, Revision};
-use crate::mvcc::VersionRef;
+use crate::mvcc::{Position, VersionRef};
+use crate::redo::{CHUNK_BYTES, CHUNK_WRITES};
 use crate::request::{Between, ReadLimits, Slice, SliceOutput, Sliced};
 use crate::txn::reads::TxnReads;
 use crate::txn::{self, RowOrder};
@@ -20,6 +21,9 @@ pub const SLICE_BYTES: usize = 256 << 10;
 
 /// A slice copies a larger row only if [`Slice::allows_large_rows`].
 const LARGE_ROW_BYTES: usize = 4 << 20;
+
+/// A read of the history skips at most this many versions of other keys.
+const SKIPPED_MAX: usize = 1 << 16;
 
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
@@ -58,8 +62,8 @@ pub enum Coverage {
 pub struct HistoryReply {
     /// Events in the order of their positions.
     pub events: Vec<Event>,
-    /// `events` are complete up to this revision.
-    pub through: Revision,
+    /// `events` are complete before this position.
+    pub next: Position,
 }
 
 impl Shard {
@@ -235,33 +239,33 @@ impl Shard {
         Sliced { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
     }
 
-    /// The events of a range from revision `from` to `through`: about `max_bytes` at most, but at least one
-    /// revision.
+    /// The events of a range from position `from` through revision `through`: about `max_bytes` at most. Stops within a
+    /// revision only if that is large.
     #[must_use]
     pub fn history(
         &self,
         range: &KeyRange,
-        from: Revision,
+        from: Position,
         through: Revision,
         previous: bool,
         max_bytes: usize,
     ) -> HistoryReply {
         let mut events: Vec<Event> = Vec::new();
-        let mut bytes = 0;
-        let mut reached = through;
-        self.store.history(range, from, through, &mut |version| {
-            let starts_revision =
-                events.last().is_none_or(|last| last.revision != version.modified);
-            if bytes > max_bytes && starts_revision {
-                reached = version.modified.prev();
+        let (mut bytes, mut of_revision) = (0, 0);
+        let next = self.store.history_some(range, from, through, SKIPPED_MAX, &mut |version| {
+            if events.last().is_some_and(|last| last.revision != version.modified) {
+                of_revision = 0;
+            }
+            let is_large = of_revision >= CHUNK_WRITES || bytes > max_bytes + 4 * CHUNK_BYTES;
+            if bytes > max_bytes && (of_revision == 0 || is_large) {
                 return false;
             }
             let event = self.event(version, previous);
-            bytes += event.bytes();
+            (bytes, of_revision) = (bytes + event.bytes(), of_revision + 1);
             events.push(event);
             true
         });
-        HistoryReply { events, through: reached }
+        HistoryReply { events, next: next.unwrap_or((through.next(), 0)) }
     }
 
     /// Reads what a transaction over several shards needs of the keys in `owned`: the ranges of this shard that are
@@ -270,7 +274,6 @@ impl Shard {
         let TxnReads { footprint, state, .. } = &mut *reads;
         state.compacted = state.compacted.max(context.compacted);
         state.current = state.current.max(context.current);
-        state.is_alone = context.is_alone;
         state.highest = state.highest.max(self.highest());
         let leases = footprint.leases.iter();
         state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));

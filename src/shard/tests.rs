@@ -10,9 +10,11 @@ use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::lease::Table;
 use crate::mvcc::base::{Base, Mapped};
 use crate::mvcc::build::{Memory, image};
-use crate::redo::SeenChange;
+use crate::redo::{Reader, Seen, SeenChange};
+use crate::request::Reply;
+use crate::sim::Random;
 use crate::txn::reads::TxnReads;
-use crate::txn::{DELETED_KEYS_MAX, Footprint, REPEATED_KEYS_MAX, Refusal};
+use crate::txn::{self, Footprint, REPEATED_KEYS_MAX, Refusal};
 
 /// Runs a transaction at revision 2.
 fn txn(shard: &mut Shard, ops: [Op; 2]) {
@@ -20,12 +22,7 @@ fn txn(shard: &mut Shard, ops: [Op; 2]) {
     leases.grant(LeaseId(1), 60);
     let success = ops.map(|op| pb::RequestOp { request: Some(op) }).to_vec();
     let txn = pb::TxnRequest { success, ..Default::default() };
-    let context = Context {
-        leases: &leases,
-        compacted: Revision::ZERO,
-        current: Revision::FIRST,
-        is_alone: false,
-    };
+    let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision::FIRST };
     let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
     let outcome = shard.txn(&txn, context, &mut || Revision(2), &mut batch, &mut outgoing);
     assert_eq!(outcome.expect("taken as etcd takes it").revision, Some(Revision(2)));
@@ -82,12 +79,7 @@ fn a_transaction_cannot_read_the_same_keys_again_and_again() {
         &|count| pb::TxnRequest { compare: vec![compare.clone(); count], ..txn(Vec::new()) },
     ];
     let leases = Table::default();
-    let context = Context {
-        leases: &leases,
-        compacted: Revision::ZERO,
-        current: Revision(1001),
-        is_alone: false,
-    };
+    let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision(1001) };
     let most = REPEATED_KEYS_MAX / 1000 + 1;
     for of in made {
         for (count, expected) in [(most, Ok(None)), (most + 1, Err(Refusal::ReadsTooMuch))] {
@@ -99,22 +91,57 @@ fn a_transaction_cannot_read_the_same_keys_again_and_again() {
     }
 }
 
-#[test]
-fn the_reads_of_a_deletion_of_too_many_keys_are_refused_if_others_could_lead() {
-    let mut shard = Shard::default();
-    for n in 0..=DELETED_KEYS_MAX {
-        put(&mut shard, n as i64 + 1, &format!("x{n:06}"), 1, 0);
+/// Overlapping deletions, puts within them, and ranges before and after them.
+fn random_operation(random: &mut Random) -> Op {
+    let mut key = || Bytes::from(vec![b'a' + random.below(16) as u8]);
+    let (key, end) = (key(), key());
+    let range_end = [Bytes::new(), Bytes::from_static(b"\0"), end][random.index(3)].clone();
+    match random.below(3) {
+        0 => Op::RequestPut(pb::PutRequest { key, value: "new".into(), ..Default::default() }),
+        1 => {
+            let prev_kv = random.one_in(3);
+            Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv })
+        }
+        _ => {
+            let (limit, count_only) = (random.below(3) as i64, random.one_in(3));
+            let range = pb::RangeRequest { key, range_end, ..Default::default() };
+            Op::RequestRange(pb::RangeRequest { limit, count_only, ..range })
+        }
     }
-    let leases = Table::default();
-    let current = shard.highest();
-    for (is_alone, expected) in [(false, Some(Refusal::DeletesTooMuch)), (true, None)] {
-        let context = Context { leases: &leases, compacted: Revision::ZERO, current, is_alone };
-        let success = vec![pb::RequestOp { request: Some(delete_from_x()) }];
-        let txn = pb::TxnRequest { success, ..Default::default() };
-        let footprint = Footprint::of(&txn);
-        let mut reads = TxnReads::new(txn, footprint);
-        shard.read_for_txn(&mut reads, &[KeyRange::all()], context);
-        assert_eq!(reads.refusal(), expected);
+}
+
+#[test]
+fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step() {
+    let (leases, at) = (Table::default(), Revision(100));
+    let context = Context { leases: &leases, compacted: Revision::ZERO, current: at.prev() };
+    for seed in 0..3000 {
+        let (random, mut shard) = (&mut Random::new(seed), Shard::default());
+        for (revision, key) in (2..).zip('a'..='p').filter(|_| !random.one_in(4)) {
+            put(&mut shard, revision, &key.to_string(), 1, 0);
+        }
+        let success = (0..5).map(|_| pb::RequestOp { request: Some(random_operation(random)) });
+        let request = pb::TxnRequest { success: success.collect(), ..Default::default() };
+
+        let mut reads = TxnReads::new(request.clone(), Footprint::of(&request));
+        for (start, end) in [(&b"\0"[..], &b"h"[..]), (b"h", b"\0")] {
+            shard.read_for_txn(&mut reads, &[KeyRange::from_request(start, end)], context);
+            while reads.has_unlisted() {
+                shard.read_for_txn(&mut reads, &[], context);
+            }
+        }
+        let (_, plan, mut gathered) = reads.finish();
+        let mut chunked = txn::execute(&mut gathered, &request, &plan, &mut || at);
+        txn::fill_headers(&mut chunked.response, at.prev());
+
+        let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
+        let outcome = shard.txn(&request, context, &mut || at, &mut batch, &mut outgoing);
+        let Reply::Txn(response) = outcome.expect("valid").reply else { panic!("a transaction") };
+        assert_eq!(chunked.response, response, "seed {seed}");
+        let writes = match Reader::new(&batch).record().expect("valid") {
+            Some(Seen::Write { writes, .. }) => writes.collect(),
+            _ => Vec::new(),
+        };
+        assert_eq!(gathered.writes.writes().collect::<Vec<_>>(), writes, "seed {seed}");
     }
 }
 

@@ -129,7 +129,7 @@ impl States {
         let plan = txn::plan(&model, txn)
             .map_err(|refusal| Violation::new(format!("it should have been refused: {refusal}")))?;
         let executed = txn::execute(&mut model, txn, &plan, &mut || before.next());
-        Ok((executed.response, model.writes))
+        Ok((executed.response, model.writes.to_vec()))
     }
 
     pub(super) fn at(&self, revision: Revision) -> Result<&Rows, Violation> {

@@ -462,12 +462,17 @@ impl Member {
         let (checkpoint, _) = self.checkpoints.load();
         let recovery = recover(records, &checkpoint).expect("logs and checkpoint are valid");
         let mut merge = recovery.merge(u64::MAX);
-        let mut history = Vec::new();
+        let mut history: Vec<HistoryEntry> = Vec::new();
         merge.step(upto, usize::MAX, |item| {
             if let Item::Writes(revision, ended, writes) = item {
-                history.push(HistoryEntry { revision, ended, writes: writes.to_vec() });
+                match history.last_mut() {
+                    Some(last) if last.revision == revision => last.writes.extend(writes.to_vec()),
+                    _ => history.push(HistoryEntry { revision, ended, writes: writes.to_vec() }),
+                }
             }
         });
+        // The first parts of the next revision.
+        history.retain(|entry| entry.revision <= upto);
         history
     }
 }

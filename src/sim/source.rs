@@ -245,6 +245,7 @@ impl Steps {
             }
         }
         let last = Revision(self.revision.0 + revisions.len() as i64);
+        let revisions = revisions.into_iter().map(FromIterator::from_iter).collect();
         let import = Import { epoch: self.epoch, first, revisions, users: None, is_last };
         self.ask(Request::Import(Box::new(import))).await?;
         self.revision = last;

@@ -18,6 +18,8 @@ pub struct Footprint {
     pub ranges: Vec<KeyRange>,
     /// Ranges that are only read at an old revision.
     pub past: Vec<(KeyRange, Revision)>,
+    /// Indexes of the `ranges` that are deleted. Their keys are visited once, whatever the number of deletions.
+    deleted: Vec<usize>,
     /// Leases that puts name.
     pub leases: Vec<LeaseId>,
 }
@@ -32,13 +34,15 @@ impl Footprint {
     }
 
     /// The number of keys that these ranges have together in `owned`, minus the number of keys in `owned`, which are
-    /// ascending ranges of a shard that do not overlap. Single keys do not count.
+    /// ascending ranges of a shard that do not overlap. Single keys and deletions do not count.
     ///
     /// O(log n) for each range, but O(n) for one at an old revision. Stops counting above [`REPEATED_KEYS_MAX`].
     #[must_use]
     pub fn repeated_keys(&self, store: &Store, owned: &[KeyRange]) -> usize {
         let past = self.past.iter().map(|(range, at)| (range, Some(*at)));
-        let ranges = self.ranges.iter().map(|range| (range, None)).chain(past);
+        let is_read = |(index, _): &(usize, _)| self.deleted.binary_search(index).is_err();
+        let ranges = self.ranges.iter().enumerate().filter(is_read);
+        let ranges = ranges.map(|(_, range)| (range, None)).chain(past);
         let keys =
             LazyCell::new(|| owned.iter().map(|range| store.keys_read(range, None)).sum::<usize>());
         let (mut read, mut repeated) = (0_usize, 0);
@@ -79,7 +83,11 @@ impl Footprint {
                     }
                 }
                 Some(Request::RequestDeleteRange(delete)) => {
-                    self.read(KeyRange::from_request(&delete.key, &delete.range_end));
+                    let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+                    if !delete.range_end.is_empty() && !keys.is_empty() {
+                        self.deleted.push(self.ranges.len());
+                    }
+                    self.read(keys);
                 }
                 Some(Request::RequestTxn(nested)) => self.add(nested),
                 None => {}

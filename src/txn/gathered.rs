@@ -1,14 +1,15 @@
 //! The rows for a transaction over several shards, which were [read](super::reads) under latches. They are a
 //! [`State`] like a single shard, so the same code runs on them. The writes are kept, to be logged and installed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 use super::State;
+use crate::keys::set::KeySet;
 use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::mvcc::VersionRef;
-use crate::redo::{Change, Write};
+use crate::redo::{Change, Chunk, Chunks, Write};
 
 /// A key's version, owned.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,21 +33,26 @@ pub struct Gathered {
     pub newest: BTreeMap<Bytes, OwnedRow>,
     /// The live rows at old revisions, by revision.
     pub past: BTreeMap<Revision, BTreeMap<Bytes, OwnedRow>>,
-    /// How many keys of a range are not among these rows, at a revision or the newest. The transaction neither returns
-    /// nor writes them, and only counts them.
-    pub omitted: BTreeMap<(KeyRange, Option<Revision>), i64>,
+    /// For each range operation, in the order of execution: how many of its keys are neither among these rows nor written
+    /// by an earlier operation. The transaction only counts them.
+    pub omitted: VecDeque<i64>,
+    /// The keys of `listed_ranges` as tombstones, by the first key of each chunk. A chunk belongs to one deletion, and no
+    /// earlier operation writes a key within it.
+    pub listed: BTreeMap<Vec<u8>, Chunk>,
+    /// Ranges that are deleted without reading their rows.
+    pub listed_ranges: KeySet,
     /// The leases that exist.
     pub leases: BTreeSet<LeaseId>,
     /// The revision of the last compaction.
     pub compacted: Revision,
     /// The newest revision that a client can know.
     pub current: Revision,
-    /// See [`State::is_alone`].
-    pub is_alone: bool,
     /// The highest revision that is installed in these shards: the gate of the answer.
     pub highest: Revision,
     /// The writes of the transaction, by sub-revision.
-    pub writes: Vec<Write>,
+    pub writes: Chunks,
+    /// The keys that it has put.
+    pub put_keys: BTreeSet<Bytes>,
 }
 
 impl Gathered {
@@ -122,13 +128,8 @@ impl State for Gathered {
         }
     }
 
-    fn bytes(&self) -> usize {
-        self.newest.keys().map(Bytes::len).sum()
-    }
-
-    fn count(&self, range: &KeyRange, at: Option<Revision>) -> i64 {
-        let omitted = self.omitted.get(&(range.clone(), at)).copied().unwrap_or(0);
-        self.within(range, at).count() as i64 + omitted
+    fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64 {
+        self.within(range, at).count() as i64 + self.omitted.pop_front().unwrap_or(0)
     }
 
     fn has_lease(&self, lease: LeaseId) -> bool {
@@ -143,23 +144,43 @@ impl State for Gathered {
         self.current
     }
 
-    fn is_alone(&self) -> bool {
-        self.is_alone
-    }
-
-    fn put(&mut self, at: Revision, _sub: u32, key: &[u8], value: &[u8], lease: LeaseId) {
+    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) {
         let key = Bytes::copy_from_slice(key);
         let value = Bytes::copy_from_slice(value);
         let before = self.newest.get(&key);
         let create = before.map_or(at, |row| row.create);
         let version = before.map_or(1, |row| row.version + 1);
         let change = Change::Put { value: value.clone(), create, version, lease };
-        self.writes.push(Write { key: key.clone(), change });
+        self.writes.push(&Write { key: key.clone(), change });
+        self.put_keys.insert(key.clone());
         self.newest.insert(key, OwnedRow { value, create, modified: at, version, lease });
     }
 
-    fn delete(&mut self, _at: Revision, _sub: u32, key: &[u8]) {
-        self.newest.remove(key);
-        self.writes.push(Write { key: Bytes::copy_from_slice(key), change: Change::Delete });
+    fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
+        let keys: Vec<Bytes> = self.within(range, None).map(|(key, _)| key.clone()).collect();
+        let listed = self.listed.range(range.start.clone()..).map(|(first, _)| first);
+        let listed: Vec<_> = listed.take_while(|first| range.contains(first)).cloned().collect();
+        let mut listed = listed.into_iter().peekable();
+        let mut deleted = 0;
+        // Merges rows and chunks in key order. `None` is above all keys.
+        for key in keys.into_iter().map(Some).chain([None]) {
+            let is_before = |first: &Vec<u8>| key.as_ref().is_none_or(|key| first[..] < key[..]);
+            while let Some(first) = listed.next_if(is_before) {
+                let chunk = self.listed.remove(&first).expect("just seen");
+                deleted += chunk.count();
+                self.writes.append(chunk);
+            }
+            let Some(key) = key else { break };
+            self.newest.remove(&key);
+            // Another operation has read the row of a listed key.
+            if !self.listed_ranges.contains(&key) || self.put_keys.contains(&key) {
+                deleted += 1;
+                self.writes.push(&Write { key, change: Change::Delete });
+            }
+        }
+        if deleted > 0 {
+            at();
+        }
+        deleted
     }
 }

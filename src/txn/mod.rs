@@ -34,14 +34,6 @@ use crate::mvcc::VersionRef;
 /// answer is in memory. Only ranges have longer answers.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// Most bytes of keys that one record deletes. While it is sent, the other members hear nothing else. Small in tests.
-pub const DELETED_BYTES_MAX: usize =
-    if cfg!(any(test, feature = "sim")) { 1 << 20 } else { 128 << 20 };
-
-/// Most keys that a request deletes with ranges in a cluster with several members: all are deleted in one step, during which the core sends no heartbeats.
-/// In a small cluster, so many took 0.2 s on the leader and on each follower. Small in tests.
-pub const DELETED_KEYS_MAX: usize = if cfg!(any(test, feature = "sim")) { 10_000 } else { 100_000 };
-
 /// The ranges of a transaction may repeat this many keys; see [`Footprint::repeated_keys`]. A transaction is evaluated
 /// in one step, and to read a million keys takes about half a second. Small in tests.
 pub const REPEATED_KEYS_MAX: usize =
@@ -65,22 +57,19 @@ pub trait State {
         at: Option<Revision>,
         visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
     );
-    /// About how many bytes all keys and values have, or more.
-    fn bytes(&self) -> usize;
-    /// The number of live keys in a range.
-    fn count(&self, range: &KeyRange, at: Option<Revision>) -> i64;
+    /// The number of live keys in a range. Called once for each range operation, in the order of execution.
+    fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64;
     /// Whether a lease exists.
     fn has_lease(&self, lease: LeaseId) -> bool;
     /// The revision of the last compaction.
     fn compacted(&self) -> Revision;
     /// The newest revision that a client can know.
     fn current(&self) -> Revision;
-    /// Whether the cluster has no other member, which would want to lead while many keys are deleted.
-    fn is_alone(&self) -> bool;
-    /// Writes a version as sub-revision `sub` of `at`.
-    fn put(&mut self, at: Revision, sub: u32, key: &[u8], value: &[u8], lease: LeaseId);
-    /// Writes a tombstone.
-    fn delete(&mut self, at: Revision, sub: u32, key: &[u8]);
+    /// Writes a version as the next sub-revision of `at`.
+    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId);
+    /// Writes a tombstone for each live key of a range, in key order, and returns their number. Calls `at` for the
+    /// revision only if there is one.
+    fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize;
 }
 
 /// Why a transaction or a single operation is refused. It has changed nothing.
@@ -101,9 +90,6 @@ pub enum Refusal {
     /// The answer would be longer than [`ANSWER_BYTES_MAX`].
     #[error("response is too large")]
     TooLong,
-    /// The request deletes more than [`DELETED_KEYS_MAX`] or [`DELETED_BYTES_MAX`].
-    #[error("request is too large")]
-    DeletesTooMuch,
     /// The transaction reads the same keys too often; see [`REPEATED_KEYS_MAX`].
     #[error("too many operations in txn request")]
     ReadsTooMuch,
@@ -161,8 +147,7 @@ fn choose(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool) -> Plan {
 /// As [`plan`].
 pub fn check(state: &impl State, txn: &pb::TxnRequest, plan: &Plan) -> Result<(), Refusal> {
     check_operations(state, txn, &plan.path)?;
-    check_answer(state, txn, &plan.path)?;
-    check_deleted(state, txn, &plan.path)
+    check_answer(state, txn, &plan.path)
 }
 
 /// The outcome of an executed transaction.
@@ -182,7 +167,7 @@ pub fn execute(
     plan: &Plan,
     take: &mut dyn FnMut() -> Revision,
 ) -> Executed {
-    let mut run = Run { state, take, revision: None, sub: 0 };
+    let mut run = Run { state, take, revision: None };
     let response = run.txn(txn, &mut plan.path.iter());
     Executed { response, revision: run.revision }
 }
@@ -392,38 +377,10 @@ impl Puts {
     }
 }
 
-/// Checks number and size of the keys in the ranges that the transaction deletes. Single keys and puts need no check: a
-/// request has few of them.
-fn check_deleted(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), Refusal> {
-    let (mut keys, mut bytes) = (0, 0);
-    let can_be_long = state.bytes() > DELETED_BYTES_MAX;
-    for_each_operation(txn, &mut path.iter(), &mut |request| {
-        if let Request::RequestDeleteRange(delete) = request
-            && !delete.range_end.is_empty()
-        {
-            let range = KeyRange::from_request(&delete.key, &delete.range_end);
-            keys += state.count(&range, None) as usize;
-            if can_be_long && !deletes_too_much(keys, bytes, state.is_alone()) {
-                state.scan(&range, None, &mut |row| {
-                    bytes += row.key.len();
-                    bytes <= DELETED_BYTES_MAX
-                });
-            }
-        }
-        let is_refused = deletes_too_much(keys, bytes, state.is_alone());
-        if is_refused { Err(Refusal::DeletesTooMuch) } else { Ok(()) }
-    })
-}
-
-fn deletes_too_much(keys: usize, bytes: usize, is_alone: bool) -> bool {
-    keys > DELETED_KEYS_MAX && !is_alone || bytes > DELETED_BYTES_MAX
-}
-
 struct Run<'a, S> {
     state: &'a mut S,
     take: &'a mut dyn FnMut() -> Revision,
     revision: Option<Revision>,
-    sub: u32,
 }
 
 impl<S: State> Run<'_, S> {
@@ -456,13 +413,6 @@ impl<S: State> Run<'_, S> {
         pb::TxnResponse { header, succeeded, responses }
     }
 
-    /// The revision and sub-revision of the next write.
-    fn next(&mut self) -> (Revision, u32) {
-        let revision = *self.revision.get_or_insert_with(|| (self.take)());
-        self.sub += 1;
-        (revision, self.sub - 1)
-    }
-
     fn header(&self) -> Option<pb::ResponseHeader> {
         let revision = self.revision.map_or(0, |revision| revision.0);
         Some(pb::ResponseHeader { revision, ..Default::default() })
@@ -482,27 +432,24 @@ impl<S: State> Run<'_, S> {
             }
             response.prev_kv = previous.filter(|_| put.prev_kv).map(|row| row.to_kv());
         }
-        let (at, sub) = self.next();
-        self.state.put(at, sub, &put.key, &value, lease);
+        let at = *self.revision.get_or_insert_with(&mut *self.take);
+        self.state.put(at, &put.key, &value, lease);
         response.header = self.header();
         response
     }
 
     fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
         let range = KeyRange::from_request(&delete.key, &delete.range_end);
-        let (mut keys, mut prev_kvs) = (Vec::new(), Vec::new());
-        self.state.scan(&range, None, &mut |row| {
-            keys.push(row.key.to_vec());
-            if delete.prev_kv {
+        let mut prev_kvs = Vec::new();
+        if delete.prev_kv {
+            self.state.scan(&range, None, &mut |row| {
                 prev_kvs.push(row.to_kv());
-            }
-            true
-        });
-        for key in &keys {
-            let (at, sub) = self.next();
-            self.state.delete(at, sub, key);
+                true
+            });
         }
-        pb::DeleteRangeResponse { header: self.header(), deleted: keys.len() as i64, prev_kvs }
+        let at = &mut || *self.revision.get_or_insert_with(&mut *self.take);
+        let deleted = self.state.delete(at, &range) as i64;
+        pb::DeleteRangeResponse { header: self.header(), deleted, prev_kvs }
     }
 
     fn range(&mut self, request: &pb::RangeRequest) -> pb::RangeResponse {

@@ -6,8 +6,10 @@
 //! ```
 //!
 //! A shard gets the rows of the shards before it. So it knows how many rows a limit still allows, and only rows are
-//! copied that can be in the answer.
+//! copied that can be in the answer. Of a deleted range, a shard only lists the keys, a chunk at a time: it is asked again until
+//! it has listed all (R16).
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,13 +18,14 @@ use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
 use super::gathered::{Gathered, OwnedRow, version};
-use super::{Footprint, Plan, REPEATED_KEYS_MAX, Refusal, Selection, Verdicts, deletes_too_much};
+use super::{Footprint, Plan, REPEATED_KEYS_MAX, Refusal, Selection, Verdicts};
 use crate::keys::set::KeySet;
 use crate::keys::{KeyRange, Revision};
 use crate::mvcc::{Store, VersionRef};
+use crate::redo::{CHUNK_BYTES, CHUNK_WRITES, Chunk};
 
-/// The largest size of these rows, except for keys without values. The next shard can have rows that replace those of
-/// a sorted range, so this is more than [`ANSWER_BYTES_MAX`](super::ANSWER_BYTES_MAX). Small in tests.
+/// The largest size of these rows, except for single keys without values. The next shard can have rows that replace those
+/// of a sorted range, so this is more than [`ANSWER_BYTES_MAX`](super::ANSWER_BYTES_MAX). Small in tests.
 pub const READ_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 1 << 20 } else { 64 << 20 };
 
 /// The reads of one transaction, as far as its shards were asked.
@@ -41,6 +44,8 @@ pub struct TxnReads {
     pub footprint: Footprint,
     /// How many keys the ranges repeat in the shards that were asked.
     repeated_keys: usize,
+    /// Deleted ranges whose keys the shard that was asked last must still list.
+    unlisted: VecDeque<KeyRange>,
     /// Revisions and leases of the shards. The rows are added at the end.
     pub state: Gathered,
 }
@@ -52,13 +57,40 @@ struct OperationRead {
     request: pb::RangeRequest,
     /// Whether the operation writes all keys of the range. Then later operations do not need the rows.
     writes: bool,
-    /// The number of keys in the range. Only counted for a range that is read.
+    /// Whether it deletes a range without `prev_kv`, so that it needs only the keys.
+    is_listed: bool,
+    /// The number of keys in the range that no earlier operation writes. Only counted for a range that is read.
     count: i64,
     rows: Vec<(Bytes, OwnedRow)>,
     bytes: usize,
-    /// Number and bytes of the keys that the operation writes. When they are too many, the shards read no further.
-    written_keys: usize,
-    written_bytes: usize,
+}
+
+/// Limits the keys that are listed in one step to about one chunk.
+#[derive(Default)]
+pub struct Budget {
+    keys: usize,
+    bytes: usize,
+}
+
+impl Budget {
+    /// Passes the live keys of `range` to `each`. If the budget runs out, returns the key to continue with.
+    pub fn list(
+        &mut self,
+        store: &Store,
+        range: &KeyRange,
+        each: &mut dyn FnMut(&[u8]),
+    ) -> Option<Vec<u8>> {
+        if self.bytes >= CHUNK_BYTES {
+            return Some(range.start.clone());
+        }
+        let keys_max = CHUNK_WRITES.saturating_sub(self.keys);
+        store.scan_some(range, Revision::MAX, keys_max, &mut |row| {
+            each(row.key);
+            self.keys += 1;
+            self.bytes += row.key.len();
+            self.bytes < CHUNK_BYTES
+        })
+    }
 }
 
 impl TxnReads {
@@ -95,7 +127,11 @@ impl TxnReads {
     }
 
     /// Asks the next shard. `owned` are its keys that are latched: ascending ranges that do not overlap.
+    /// While [`TxnReads::has_unlisted`], this must be the same shard again, and `owned` is ignored.
     pub fn ask(&mut self, store: &Store, owned: &[KeyRange]) {
+        if self.has_unlisted() {
+            return self.list(store);
+        }
         self.repeated_keys += self.footprint.repeated_keys(store, owned);
         if self.repeated_keys > REPEATED_KEYS_MAX {
             return;
@@ -124,15 +160,42 @@ impl TxnReads {
             let (keys, at) = super::read_by(&read.request);
             // A compacted revision cannot be read. The transaction will be refused.
             if at.is_none_or(|at| at >= self.state.compacted) {
-                let parts: Vec<KeyRange> = within(&keys, owned).collect();
-                let bytes_max = READ_BYTES_MAX.saturating_sub(self.bytes);
-                read.add(store, &parts, &written, bytes_max, self.state.is_alone);
+                let parts = unwritten(&keys, at, &written);
+                let parts: Vec<_> = parts.iter().flat_map(|part| within(part, owned)).collect();
+                if read.is_listed {
+                    parts.iter().for_each(|part| self.state.listed_ranges.add(part.clone()));
+                    self.unlisted.extend(parts);
+                } else {
+                    read.add(store, &parts, READ_BYTES_MAX.saturating_sub(self.bytes));
+                }
             }
             self.bytes += read.bytes;
             if read.writes {
                 written.add(keys);
             }
         }
+        self.list(store);
+    }
+
+    /// Lists the next keys of deleted ranges.
+    fn list(&mut self, store: &Store) {
+        let mut budget = Budget::default();
+        while let Some(range) = self.unlisted.pop_front() {
+            let mut chunk = Chunk::default();
+            let next = budget.list(store, &range, &mut |key| chunk.delete(key));
+            if let Some((first, _)) = chunk.writes().next() {
+                self.state.listed.insert(first.to_vec(), chunk);
+            }
+            if let Some(start) = next {
+                return self.unlisted.push_front(KeyRange { start, end: range.end });
+            }
+        }
+    }
+
+    /// Whether the shard that was asked last must be asked again, in a later turn.
+    #[must_use]
+    pub fn has_unlisted(&self) -> bool {
+        !self.unlisted.is_empty()
     }
 
     /// Why the transaction must be refused, if it must. Then some rows are missing.
@@ -140,11 +203,6 @@ impl TxnReads {
     pub fn refusal(&self) -> Option<Refusal> {
         if self.repeated_keys > REPEATED_KEYS_MAX {
             return Some(Refusal::ReadsTooMuch);
-        }
-        let keys = self.reads.iter().map(|read| read.written_keys).sum();
-        let bytes = self.reads.iter().map(|read| read.written_bytes).sum();
-        if deletes_too_much(keys, bytes, self.state.is_alone) {
-            return Some(Refusal::DeletesTooMuch);
         }
         (self.bytes > READ_BYTES_MAX).then_some(Refusal::TooLong)
     }
@@ -156,17 +214,19 @@ impl TxnReads {
     #[must_use]
     pub fn finish(self) -> (Arc<pb::TxnRequest>, Plan, Gathered) {
         let TxnReads { txn, plan, reads, mut state, .. } = self;
-        let mut counts = Vec::new();
+        let (mut counts, mut written) = (Vec::new(), KeySet::default());
         for OperationRead { request, writes, count, rows, .. } in reads {
             let (keys, at) = super::read_by(&request);
             state.add(at, rows);
-            if !writes {
-                counts.push((keys, at, count));
+            if writes {
+                written.add(keys);
+            } else {
+                counts.push((unwritten(&keys, at, &written), at, count));
             }
         }
-        for (keys, at, count) in counts {
-            let omitted = count - state.within(&keys, at).count() as i64;
-            state.omitted.insert((keys, at), omitted);
+        for (parts, at, count) in counts {
+            let rows: usize = parts.iter().map(|part| state.within(part, at).count()).sum();
+            state.omitted.push_back(count - rows as i64);
         }
         (txn, plan.expect("all shards were asked"), state)
     }
@@ -188,20 +248,12 @@ impl OperationRead {
             }
             Request::RequestTxn(_) => unreachable!("its operations are visited"),
         };
-        let (rows, written_keys, written_bytes) = (Vec::new(), 0, 0);
-        OperationRead { request, writes, count: 0, rows, bytes: 0, written_keys, written_bytes }
+        let is_listed = writes && request.keys_only && !request.range_end.is_empty();
+        OperationRead { request, writes, is_listed, count: 0, rows: Vec::new(), bytes: 0 }
     }
 
-    /// Adds the rows of the next shard. `parts` are its parts of the range. Earlier operations have written the keys in
-    /// `written`.
-    fn add(
-        &mut self,
-        store: &Store,
-        parts: &[KeyRange],
-        written: &KeySet,
-        bytes_max: usize,
-        is_alone: bool,
-    ) {
+    /// Adds the rows of the next shard. `parts` are its parts of the range that no earlier operation writes.
+    fn add(&mut self, store: &Store, parts: &[KeyRange], bytes_max: usize) {
         if parts.is_empty() {
             return;
         }
@@ -227,12 +279,7 @@ impl OperationRead {
                 break;
             }
             store.scan(part, at, &mut |row| {
-                goes_on = at.is_none() && written.contains(row.key) || selection.add(row);
-                if self.writes {
-                    self.written_keys += 1;
-                    self.written_bytes += row.key.len();
-                    goes_on &= !deletes_too_much(self.written_keys, self.written_bytes, is_alone);
-                }
+                goes_on = selection.add(row);
                 goes_on
             });
         }
@@ -247,6 +294,11 @@ impl OperationRead {
             self.rows.extend(rows.iter().map(owned_row));
         }
     }
+}
+
+/// The parts of `keys` that an operation reads from the shards, after earlier operations have written `written`.
+fn unwritten(keys: &KeyRange, at: Option<Revision>, written: &KeySet) -> Vec<KeyRange> {
+    if at.is_some() { vec![keys.clone()] } else { written.outside(keys) }
 }
 
 /// Calls `each` with all compares, also those of nested transactions.

@@ -76,11 +76,11 @@ fn a_small_transaction_cannot_keep_values_without_bound() {
     let nested = op(Request::RequestTxn(txn(vec![keep("c"), keep("d")])));
     let too_much = txn(vec![put("e", "1"), keep("a"), keep("b"), nested]);
     assert_eq!(run(&mut state, &too_much).expect_err("one byte more"), Refusal::KeepsTooMuch);
-    assert_eq!(state.writes, []);
+    assert_eq!(state.writes.writes().count(), 0);
     let mut fits = txn(vec![keep("a"), keep("b"), keep("c")]);
     fits.failure = too_much.success;
     run(&mut state, &fits).expect("neither the largest value nor the other branch counts");
-    assert_eq!(state.writes.len(), 3);
+    assert_eq!(state.writes.writes().count(), 3);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn reads_see_the_writes_before_them_and_headers_tell_when() {
     assert_eq!(ranges[1].header.as_ref().map(|header| header.revision), Some(10));
     let kv = &ranges[1].kvs[0];
     assert_eq!((&kv.value[..], kv.mod_revision, kv.version), (&b"2"[..], 10, 3));
-    assert_eq!(state.writes.len(), 2);
+    assert_eq!(state.writes.writes().count(), 2);
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_refused_operation_stops_the_whole_transaction_before_it_begins() {
     }));
     let txn = pb::TxnRequest { success: vec![put("x", "1"), future], ..Default::default() };
     assert_eq!(run(&mut state, &txn).map(|_| ()), Err(Refusal::FutureRevision));
-    assert!(state.writes.is_empty());
+    assert_eq!(state.writes.writes().count(), 0);
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn keeping_the_value_of_a_key_deleted_from_key_on_is_key_not_found() {
     let txn = pb::TxnRequest { success: vec![delete("a", "\0"), keep], ..Default::default() };
     assert!(!has_duplicates(&txn), "etcd's check does not see it");
     assert_eq!(run(&mut state, &txn).map(|_| ()), Err(Refusal::KeyNotFound));
-    assert!(state.writes.is_empty());
+    assert_eq!(state.writes.writes().count(), 0);
     let txn =
         pb::TxnRequest { success: vec![delete("a", "\0"), put("b", "2")], ..Default::default() };
     run(&mut state, &txn).expect("a put with a value is as good as new");
@@ -384,32 +384,4 @@ fn a_transaction_can_read_back_what_it_writes_but_not_again_and_again() {
         let txn = pb::TxnRequest { success, ..Default::default() };
         assert_eq!(plan(&state, &txn).map(drop), expected);
     }
-}
-
-#[test]
-fn a_deletion_that_no_record_can_hold_is_refused_before_it_begins() {
-    let long = |letter: &str| letter.repeat(DELETED_BYTES_MAX / 2);
-    let (a, b, c) = (long("a"), long("b"), long("c"));
-    let mut state = state(&[(&a, "1"), (&b, "2"), (&c, "3")]);
-    let txn = |success| pb::TxnRequest { success, ..Default::default() };
-    let nested = op(Request::RequestTxn(txn(vec![delete("c", "d")])));
-    for ops in [vec![delete("a", "z")], vec![delete("a", "c"), nested]] {
-        assert_eq!(run(&mut state, &txn(ops)).expect_err("too long"), Refusal::DeletesTooMuch);
-    }
-    assert_eq!(state.newest.len(), 3);
-    run(&mut state, &txn(vec![delete("b", "z")])).expect("it fits");
-    assert_eq!(state.newest.len(), 1);
-}
-
-#[test]
-fn a_deletion_of_too_many_keys_is_refused_before_it_begins() {
-    let keys: Vec<String> = (0..=DELETED_KEYS_MAX).map(|n| format!("{n:06}")).collect();
-    let keys: Vec<_> = keys.iter().map(|key| (key.as_str(), "")).collect();
-    let mut state = state(&keys);
-    let txn = |success| pb::TxnRequest { success, ..Default::default() };
-    for ops in [vec![delete("0", "1")], vec![delete("0", "000007"), delete("000007", "1")]] {
-        assert_eq!(run(&mut state, &txn(ops)).expect_err("one more"), Refusal::DeletesTooMuch);
-    }
-    run(&mut state, &txn(vec![delete("000001", "1")])).expect("as many as possible");
-    assert_eq!(state.newest.len(), 1);
 }

@@ -61,6 +61,20 @@ impl Event {
         Event::new(&gone, true, before)
     }
 
+    /// Stands for the events of a large revision, which watchers read from the history (R16). Its position is after all
+    /// of them. Never sent to a client.
+    #[must_use]
+    pub fn placeholder(revision: Revision) -> Event {
+        let (sub, body) = (u32::MAX, Bytes::new());
+        Event { revision, sub, delete: false, lacks_previous: false, body, plain_bytes: 0 }
+    }
+
+    /// Whether this is an [`Event::placeholder`].
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        self.sub == u32::MAX
+    }
+
     fn new(version: &VersionRef<'_>, delete: bool, before: Option<&VersionRef<'_>>) -> Event {
         let type_bytes = if delete { TYPE_DELETE.len() } else { 0 };
         let kv_bytes = version.kv_len();

@@ -7,10 +7,11 @@
 //! [unregistered](Action::Unregister), and reads history again from its last event on. The engine executes
 //! the [actions](Action) of the hub.
 
+mod assembly;
 mod catch_up;
 mod release;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -25,6 +26,7 @@ use super::{Matched, StreamId, WatchInput, WatcherId};
 use crate::auth::Principal;
 use crate::keys::{CoreId, KeyRange, Revision};
 use crate::mvcc::Position;
+use assembly::Assembly;
 
 /// The watch id in responses that are for no watcher, or for all watchers of a stream.
 const NOBODY: i64 = -1;
@@ -103,15 +105,15 @@ pub enum Action {
         /// The watcher.
         watcher: WatcherId,
     },
-    /// Read history from `from` up to the watermark: about `max_bytes` at most, but at least one revision. The
+    /// Read history from `from` up to the watermark: about `max_bytes` at most. The
     /// answer is [`Hub::history`], [`Hub::compacted`] or [`Hub::unreadable`].
     History {
         /// The watcher.
         watcher: WatcherId,
         /// Its keys.
         range: KeyRange,
-        /// The first revision that it needs.
-        from: Revision,
+        /// The first position that it needs.
+        from: Position,
         /// Whether the events need a `prev_kv`.
         prev_kv: bool,
         /// About how many bytes.
@@ -158,6 +160,10 @@ pub struct Hub {
     shares: Shares,
     /// Numbers of the running reads that can return much data.
     reads: BTreeSet<u64>,
+    /// The large revision that is being read for a watcher.
+    assembly: Option<Assembly>,
+    /// Numbers of watchers in phase `Queued` that have reached a large revision while another one was being read.
+    awaiting_assembly: VecDeque<u64>,
     /// Numbers of watchers in phase `Compacted`.
     awaiting_compaction: Vec<u64>,
     /// Numbers of watchers in phase `Ahead`, each after the watermark that it awaits.
@@ -191,6 +197,8 @@ impl Hub {
             watchers: NumberedSlots::default(),
             pending: BTreeMap::new(),
             reads: BTreeSet::new(),
+            assembly: None,
+            awaiting_assembly: VecDeque::new(),
             awaiting_compaction: Vec::new(),
             awaiting_watermark: Vec::new(),
             asking: BTreeSet::new(),

@@ -74,6 +74,14 @@ impl Registry {
         self.ranges.holding(key, &mut found);
     }
 
+    /// Appends the watchers of any key in `range`, as [`Registry::matching`] does. A watcher can occur more than once.
+    pub fn overlapping(&self, range: &KeyRange, out: &mut Vec<(WatcherId, bool)>) {
+        let mut found = |watchers: &Watchers| out.extend(watchers.iter().map(|(w, p)| (*w, *p)));
+        let singles = self.singles.range(range.start.clone()..);
+        singles.take_while(|(key, _)| range.contains(key)).for_each(|(_, of_key)| found(of_key));
+        self.ranges.overlapping(range, &mut |_, watchers| found(watchers));
+    }
+
     /// Removes all watchers from `range`, and returns them so that another shard can add them.
     pub fn export(&mut self, range: &KeyRange) -> Vec<WatcherPiece> {
         let mut hit: Vec<(KeyRange, Watchers)> = Vec::new();

@@ -14,7 +14,7 @@ use crate::keys::Revision;
 /// Tags of `WatchResponse`: header (1) length-delimited, watch_id (2) and fragment (7) varints.
 const HEADER_TAG: u8 = 1 << 3 | 2;
 const WATCH_ID_TAG: u8 = 2 << 3;
-const FRAGMENT_TAG: u8 = 7 << 3;
+const FRAGMENT: [u8; 2] = [7 << 3, 1];
 
 /// Counts the memory of all responses with events, until the last clone of each is dropped.
 #[derive(Clone, Debug, Default)]
@@ -89,17 +89,21 @@ impl Head {
         self.bytes.len() + id_len + if is_fragment { 2 } else { 0 } + events_len
     }
 
+    fn begin(&self, id: i64, out: &mut BytesMut) {
+        out.put_slice(&self.bytes);
+        if id != 0 {
+            out.put_u8(WATCH_ID_TAG);
+            encode_varint(id as u64, out);
+        }
+    }
+
     /// Encodes a response with events.
     fn events(&self, id: i64, events: &[&Event], previous: bool, more: bool) -> Bytes {
         let events_len = events.iter().map(|event| event.field_len(previous)).sum();
         let mut bytes = BytesMut::with_capacity(self.len(id, more, events_len));
-        bytes.put_slice(&self.bytes);
-        if id != 0 {
-            bytes.put_u8(WATCH_ID_TAG);
-            encode_varint(id as u64, &mut bytes);
-        }
+        self.begin(id, &mut bytes);
         if more {
-            bytes.put_slice(&[FRAGMENT_TAG, 1]);
+            bytes.put_slice(&FRAGMENT);
         }
         for event in events {
             event.put_field(&mut bytes, previous);
@@ -154,5 +158,53 @@ impl Head {
             len += more;
         }
         send(self.events(id, &events[first..], previous, false));
+    }
+}
+
+/// The response for one large revision, or its fragments, encoded event by event.
+#[derive(Debug)]
+pub(super) struct LargeResponse {
+    head: Head,
+    id: i64,
+    previous: bool,
+    fragment_bytes: Option<usize>,
+    fragments: Vec<BytesMut>,
+    /// The last message; empty until it has an event.
+    last: BytesMut,
+    /// The number of events in all messages.
+    pub(super) events: u64,
+}
+
+impl LargeResponse {
+    /// The parameters are those of [`Head::responses`].
+    pub(super) fn new(head: Head, id: i64, previous: bool, fragment_bytes: Option<usize>) -> Self {
+        let (fragments, last) = (Vec::new(), BytesMut::new());
+        LargeResponse { head, id, previous, fragment_bytes, fragments, last, events: 0 }
+    }
+
+    /// Appends an event. Returns false if the message would exceed the limit of gRPC.
+    pub(super) fn push(&mut self, event: &Event) -> bool {
+        let more = event.field_len(self.previous);
+        let is_full = |limit| self.last.len() + FRAGMENT.len() + more >= limit;
+        if !self.last.is_empty() && self.fragment_bytes.is_some_and(is_full) {
+            self.last.put_slice(&FRAGMENT);
+            self.fragments.push(std::mem::take(&mut self.last));
+        }
+        if self.last.is_empty() {
+            self.head.begin(self.id, &mut self.last);
+        }
+        let fits = self.last.len() + more <= crate::sizes::MESSAGE_BYTES_MAX;
+        if fits {
+            event.put_field(&mut self.last, self.previous);
+            self.events += 1;
+        }
+        fits
+    }
+
+    /// The messages in their order; none if there is no event.
+    pub(super) fn finish(self) -> impl Iterator<Item = Bytes> {
+        let LargeResponse { head, fragments, last, .. } = self;
+        let all = fragments.into_iter().chain((!last.is_empty()).then_some(last));
+        all.map(move |bytes| head.memory.count(bytes))
     }
 }

@@ -20,7 +20,12 @@ pub(super) struct WatchOptions {
 
 impl WatchOptions {
     pub(super) fn accepts(self, event: &Event) -> bool {
-        if event.delete { self.deletes } else { self.puts }
+        event.is_placeholder() || if event.delete { self.deletes } else { self.puts }
+    }
+
+    /// Whether the event lacks something that the watcher needs, which must then be read from the history.
+    pub(super) fn misses(self, event: &Event) -> bool {
+        event.is_placeholder() || self.previous && event.lacks_previous
     }
 }
 

@@ -571,10 +571,9 @@ impl Model {
     }
 
     fn publish(&mut self, revision: Revision) {
-        let events: Vec<Event> = self
-            .state
-            .writes
-            .drain(..)
+        let events: Vec<Event> = std::mem::take(&mut self.state.writes)
+            .to_vec()
+            .into_iter()
             .map(|write| match write.change {
                 Change::Put { value, create, version, lease } => Event {
                     r#type: EventType::Put as i32,

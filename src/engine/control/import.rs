@@ -6,12 +6,10 @@
 //! [`Alarms::refuse`]: crate::control::Alarms::refuse
 
 use crate::engine::coordinator::Coordinator;
-use crate::engine::operations::Installing;
 use crate::engine::operations::claims::Claims;
 use crate::engine::reads::all_shards::OperationProgress;
 use crate::engine::{Core, Effects, Engine, Origin};
 use crate::keys::LaneId;
-use crate::redo::{self, Record, Write};
 use crate::request::{Answer, Error, Import, Reply};
 use crate::route::ClaimId;
 use crate::txn::Refusal;
@@ -23,6 +21,11 @@ pub struct Imports(Option<Claims>);
 impl Imports {
     pub fn is_operation(&self, op: ClaimId) -> bool {
         self.0.as_ref().is_some_and(|claims| claims.op == op)
+    }
+
+    /// Continues to apply a large revision.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.0.iter_mut().for_each(|claims| claims.proceed(core, fx));
     }
 
     /// A shard has installed its part.
@@ -65,27 +68,29 @@ impl Coordinator {
             core.answer_state(origin, Err(error));
             return OperationProgress::Ended;
         }
-        let records: Vec<Installing> =
-            revisions.into_iter().map(|writes| log_writes(core, writes)).collect();
+        let take = |writes| (core.order.take(LaneId(0)), writes);
+        let revisions: Vec<_> = revisions.into_iter().map(take).collect();
+        let last = revisions.last().map(|(revision, _)| *revision);
+        if last.is_some() {
+            self.imports.0.insert(Claims::new(core, Vec::new())).log(
+                core,
+                LaneId(0),
+                revisions,
+                fx,
+            );
+        }
         if let Some(users) = users {
             self.leading.proposed.replace_users(core, &mut self.leading.records, origin, &users);
         } else if is_last {
             // From now on leases end here. Each one has its whole time to live, as after a change of the leader.
             self.leases.begin(core);
             self.leading.proposed.end_following(core, &mut self.leading.records, origin);
-        } else if let Some(last) = records.last() {
-            let revision = last.at;
+        } else if let Some(revision) = last {
             core.respond_at(revision, origin, Ok(Answer { revision, reply: Reply::Done }));
         } else {
             core.answer_state(origin, Ok(Reply::Done));
         }
-        if records.is_empty() {
-            return OperationProgress::Ended;
-        }
-        let mut claims = Claims::new(core, Vec::new());
-        claims.install(core, LaneId(0), records, fx);
-        self.imports.0 = Some(claims);
-        OperationProgress::Waits
+        if last.is_some() { OperationProgress::Waits } else { OperationProgress::Ended }
     }
 }
 
@@ -95,17 +100,4 @@ impl Engine {
     pub fn follows(&self) -> bool {
         self.core.control.alarms.follows()
     }
-}
-
-/// Logs the changes of one revision.
-fn log_writes(core: &mut Core, writes: Vec<Write>) -> Installing {
-    let lane = LaneId(0);
-    let at = core.order.take(lane);
-    let record = Record::Write { revision: at, writes };
-    let release = core.release();
-    let state = core.lane(lane);
-    redo::encode(state.proposals.batch(), &record, release);
-    state.add_revision(at, false);
-    let Record::Write { writes, .. } = record else { unreachable!("just made") };
-    Installing { at, writes: (0..).zip(writes).collect(), ends: None }
 }

@@ -35,17 +35,17 @@ use crate::lease;
 use crate::redo::{self, Change, Control, Record, Write};
 use crate::request::{Answer, Error, Reply};
 use crate::route::{Claim, ClaimId};
-use crate::txn::{DELETED_BYTES_MAX, DELETED_KEYS_MAX, Refusal};
+use crate::txn::Refusal;
 
 /// How many leases can end in one operation.
 const LEASES_MAX: usize = 256;
 
 /// About how many keys of a lease one operation deletes. To delete a million in one turn took 2.5 s, which
 /// cost the leader its leadership. Small in tests, so that some leases need several operations.
-const KEYS_MAX: usize = if cfg!(any(test, feature = "sim")) { 3 } else { DELETED_KEYS_MAX };
+const KEYS_MAX: usize = if cfg!(any(test, feature = "sim")) { 3 } else { 100_000 };
 
 /// About how many bytes these keys can have.
-const KEY_BYTES_MAX: usize = DELETED_BYTES_MAX / 8;
+const KEY_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 128 << 10 } else { 16 << 20 };
 
 /// A client that revokes a lease.
 pub struct Revoker {
@@ -496,7 +496,7 @@ fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> Ins
     let (Record::Revoke { writes, .. } | Record::Write { writes, .. }) = record else {
         unreachable!("just made")
     };
-    Installing { at, writes: (0..).zip(writes).collect(), ends }
+    Installing { at, writes: (0..).zip(writes).collect(), ends, part: None }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::engine::{Core, Effects, EpochRole, Frontier, LaneState};
 use crate::keys::{CoreId, LaneId, Revision};
 use crate::lane::{Committed, Contradiction, Cut};
 use crate::order::{Epochs, OutOfOrder};
-use crate::redo::Record;
+use crate::redo::{Record, part_in};
 use crate::replay::{CommittedEntries, Item, Merge, Proven, epochs_in};
 
 /// Bytes of records that one turn installs, about. This takes some milliseconds.
@@ -48,6 +48,8 @@ pub struct Follower {
     reads: Vec<(CoreId, PartRead)>,
     /// Cores that wait for the cuts of this core's lanes. Between two epochs these are unknown.
     marks: Vec<CoreId>,
+    /// When this core last received or applied a part of a large revision.
+    last_part_ms: u64,
 }
 
 impl Follower {
@@ -66,12 +68,18 @@ impl Follower {
             early: Vec::new(),
             reads: Vec::new(),
             marks: Vec::new(),
+            last_part_ms: 0,
         }
     }
 
     /// The records that wait.
     pub fn merge(&self) -> &Merge {
         &self.merge
+    }
+
+    /// When a large revision last made progress on this core; 0 if never. Requests that wait behind it do not time out.
+    pub fn last_part_ms(&self) -> u64 {
+        self.last_part_ms
     }
 
     /// All recorded epochs.
@@ -109,6 +117,9 @@ impl Follower {
                     if let Err(OutOfOrder { epoch, last }) = learned {
                         fx.contradiction = Some(Contradiction::Epoch { epoch, last });
                     }
+                }
+                if piece.iter().any(|entry| part_in(&entry.data).is_some()) {
+                    self.last_part_ms = core.now_ms();
                 }
                 self.merge.push(lane, piece);
                 core.want_turn();
@@ -206,16 +217,27 @@ impl Follower {
     }
 
     fn install_upto(&mut self, core: &mut Core, upto: Revision, bytes_max: usize) -> bool {
-        let Follower { merge, controls, .. } = self;
-        let Core { id, core_count, lanes, control, outgoing, .. } = core;
+        let Follower { merge, controls, last_part_ms, .. } = self;
         merge.step(upto, bytes_max, |item| match item {
             Item::Writes(at, ended, writes) => {
-                for (sub, (key, change)) in (0_u32..).zip(writes) {
+                let Core { id, core_count, lanes, control, outgoing, .. } = core;
+                for (sub, (key, change)) in writes.numbered() {
                     let lane = control.map.lane_of(key).0;
                     if lane % *core_count == id.0 {
                         let shard = &mut lanes[usize::from(lane / *core_count)].shard;
-                        shard.install_seen((at, sub), key, change, outgoing);
+                        match writes.part {
+                            None => shard.install_seen((at, sub), key, change, outgoing),
+                            Some(_) => shard.apply_large((at, sub), key, change),
+                        }
                     }
+                }
+                if let Some(part) = writes.part {
+                    if part.is_last {
+                        lanes.iter_mut().for_each(|state| state.shard.end_large(at, outgoing));
+                    }
+                    *last_part_ms = core.now_ms();
+                    core.order.note_applying(at, core.now_ms());
+                    core.want_turn();
                 }
                 if let Some(lease) = ended {
                     let record = Record::Revoke { at, lease, writes: Vec::new() };

@@ -394,7 +394,8 @@ impl Forwarding {
 
     /// Ends requests that have waited for too long, and asks again for a revision if the request
     /// for it may be lost. Returns true if the leader has refused requests: they must be started again.
-    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+    /// The time limit restarts at `last_part_ms`, when a large revision last made progress.
+    pub fn tick(&mut self, core: &mut Core, last_part_ms: u64, fx: &mut Effects) -> bool {
         let now_ms = core.now_ms();
         if core.order.hangs(now_ms) {
             let is_late = |id: &RequestId| {
@@ -409,7 +410,7 @@ impl Forwarding {
         self.digests.tick(now_ms, fx);
         // Those that have come later have higher numbers.
         let waiting = core.answers.as_follower.iter();
-        let old = waiting.take_while(|(_, waiting)| now_ms >= waiting.since_ms + WAIT_MS);
+        let old = waiting.take_while(|(_, it)| now_ms >= it.since_ms.max(last_part_ms) + WAIT_MS);
         let is_late = |(id, waiting): &(&RequestId, &FollowerRequest)| match waiting.stage {
             RequestStage::Runs => false,
             _ => !is_forwarded(**id) || now_ms >= waiting.since_ms + DIGEST_MS,

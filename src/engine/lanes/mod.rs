@@ -29,6 +29,8 @@ impl Engine {
         let Some(last) = done.committed.last() else { return };
         let core = &mut self.core;
         let (lane, index) = (core.lanes[lane_index].lane(), last.index);
+        // The next parts of a large revision can be proposed, or all can be applied.
+        core.want_turn_if(core.lanes[lane_index].proposals.has_parts());
         let items = core.lanes[lane_index].proposals.commit(index);
         core.lanes[lane_index].group.applied(index);
         core.order.set_committed(lane, index);

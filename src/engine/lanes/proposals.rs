@@ -2,15 +2,21 @@
 //! committed, and the revisions that are not finished (R2).
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use crate::keys::Revision;
 use crate::lane::Group;
+use crate::redo::{Chunk, Part};
 
 /// Bytes of records that a lane may have in flight. Above this, requests are refused (R3).
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 
 /// A larger batch is proposed at once, so that an entry has at most this size and one more record.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The next part of a large revision is proposed only while fewer bytes are in flight. So heartbeats never wait behind
+/// much of it. Small in tests.
+const PARTS_WINDOW_BYTES: usize = if cfg!(any(test, feature = "sim")) { 32 } else { 2 << 20 };
 
 /// A record without a revision, if the engine must know when it is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +41,14 @@ struct Flight {
     is_installed: bool,
 }
 
+/// An entry that has its index, but was not passed to Raft yet: a part of a large revision, or an entry behind one.
+struct QueuedEntry {
+    index: u64,
+    /// The records, or the header of the part.
+    data: Vec<u8>,
+    part: Option<Arc<Chunk>>,
+}
+
 /// See the module's documentation.
 #[derive(Default)]
 pub struct Proposals {
@@ -49,6 +63,11 @@ pub struct Proposals {
     /// Entries in flight with their sizes.
     entries: VecDeque<(u64, usize)>,
     bytes_in_flight: usize,
+    queue: VecDeque<QueuedEntry>,
+    /// The sum of [`QueuedEntry::data`].
+    queued_bytes: usize,
+    /// The index of the latest part of a large revision.
+    last_part: u64,
     committed: u64,
     /// Proposed entries that W does not cover yet, each with its highest revision or stamp.
     uncovered: VecDeque<(u64, Revision)>,
@@ -74,6 +93,8 @@ impl Proposals {
         self.flights.clear();
         self.entries.clear();
         self.bytes_in_flight = 0;
+        self.queue.clear();
+        (self.queued_bytes, self.last_part) = (0, 0);
     }
 
     /// Returns the newest entry such that `watermark` covers it and all entries before it.
@@ -95,7 +116,7 @@ impl Proposals {
 
     /// Whether another record may be appended. Must be checked before a revision is taken (R3).
     pub fn accept_writes(&self) -> bool {
-        self.bytes_in_flight + self.batch.len() < IN_FLIGHT_BYTES_MAX
+        self.bytes_in_flight + self.queued_bytes + self.batch.len() < IN_FLIGHT_BYTES_MAX
     }
 
     /// The records of this turn. After appending one, the caller must call
@@ -127,20 +148,62 @@ impl Proposals {
         }
     }
 
-    /// Proposes the batch as one entry.
+    /// Appends a part of a large revision as an entry of its own. All parts of a revision must be added together. Later
+    /// entries wait behind them, so the revisions of the lane still ascend.
+    pub fn add_part(&mut self, group: &Group, revision: Revision, part: Part, chunk: Arc<Chunk>) {
+        self.enqueue_batch(group);
+        self.newest = self.newest.max(revision);
+        if part.is_last {
+            self.flights.push_back(Flight { revision, index: u64::MAX, is_installed: false });
+        }
+        let mut header = Vec::new();
+        chunk.begin_record(&mut header, revision, Some(part));
+        self.last_part = self.enqueue(group, header, Some(chunk));
+    }
+
+    /// Whether parts of a large revision are not committed yet.
+    pub fn has_parts(&self) -> bool {
+        self.committed < self.last_part
+    }
+
+    /// Whether the record of an unfinished revision is committed.
+    pub fn is_committed(&self, revision: Revision) -> bool {
+        let at = self.flights.partition_point(|flight| flight.revision < revision);
+        self.flights[at].index <= self.committed
+    }
+
+    /// Makes the batch one entry, and proposes the queued entries as far as [`PARTS_WINDOW_BYTES`] allows.
     ///
     /// # Panics
     /// If this member does not lead the lane. The revisions in the batch were taken, so there would
     /// be a gap (R3). `Engine::check_lead` runs before the batches of a turn are proposed.
     pub fn propose(&mut self, group: &mut Group) {
-        if self.batch.is_empty() {
-            return;
+        self.enqueue_batch(group);
+        while let Some(QueuedEntry { index, mut data, part }) = self
+            .queue
+            .pop_front_if(|next| next.part.is_none() || self.bytes_in_flight < PARTS_WINDOW_BYTES)
+        {
+            self.queued_bytes -= data.len();
+            data.extend_from_slice(part.as_deref().map_or(&[], Chunk::bytes));
+            self.bytes_in_flight += data.len();
+            self.entries.push_back((index, data.len()));
+            assert_eq!(group.propose(data).ok(), Some(index), "a leading lane takes proposals");
         }
-        let bytes = self.batch.len();
-        let data = std::mem::replace(&mut self.batch, Vec::with_capacity(bytes.min(64 << 10)));
-        let index = group.propose(data).expect("a leading lane takes proposals");
-        self.bytes_in_flight += bytes;
-        self.entries.push_back((index, bytes));
+    }
+
+    fn enqueue_batch(&mut self, group: &Group) {
+        if !self.batch.is_empty() {
+            let next = Vec::with_capacity(self.batch.len().min(64 << 10));
+            let data = std::mem::replace(&mut self.batch, next);
+            self.enqueue(group, data, None);
+        }
+    }
+
+    /// Queues an entry with all revisions and items that have none yet. Returns its index.
+    fn enqueue(&mut self, group: &Group, data: Vec<u8>, part: Option<Arc<Chunk>>) -> u64 {
+        let index = self.queue.back().map_or_else(|| group.last_index(), |last| last.index) + 1;
+        self.queued_bytes += data.len();
+        self.queue.push_back(QueuedEntry { index, data, part });
         self.uncovered.push_back((index, self.newest));
         for flight in self.flights.iter_mut().rev() {
             if flight.index != u64::MAX {
@@ -151,6 +214,7 @@ impl Proposals {
         if !self.batch_items.is_empty() {
             self.proposed_items.push_back((index, std::mem::take(&mut self.batch_items)));
         }
+        index
     }
 
     /// Entries up to `index` are committed. Returns their items, each with the index of its entry.

@@ -9,13 +9,17 @@
 //!
 //! The core of the lane that logs the record directs the operation. So the revision is taken in the
 //! turn that appends the record (R3).
+//!
+//! A large revision is logged in parts, and applied one part per turn (R16). That begins when all its parts and all earlier
+//! revisions are committed. So applying never waits for a quorum, and a checkpoint can wait for it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use super::{Installing, Message, Want};
-use crate::engine::{Core, Effects};
+use crate::engine::{Core, Effects, Then};
 use crate::keys::{LaneId, Revision};
-use crate::redo::Write;
+use crate::redo::{Chunk, Chunks, Part, Write};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
@@ -53,6 +57,22 @@ struct LoggedRecords {
     revisions: (Revision, Revision),
     /// How many shards have not installed the records yet.
     installs: usize,
+    /// If a revision is large: the records that were not sent to the shards yet.
+    unapplied: VecDeque<LoggedChunk>,
+}
+
+struct LoggedChunk {
+    at: Revision,
+    part: Option<Part>,
+    chunk: Arc<Chunk>,
+}
+
+impl LoggedChunk {
+    fn decode(self) -> Installing {
+        let LoggedChunk { at, part, chunk } = self;
+        let subs = part.map_or(0, |part| part.first_sub)..;
+        Installing { at, writes: subs.zip(chunk.writes().to_vec()).collect(), ends: None, part }
+    }
 }
 
 impl Claims {
@@ -82,8 +102,56 @@ impl Claims {
         true
     }
 
-    /// Sends the records that the operation has just logged to all shards whose keys they change.
-    /// The end of a lease goes to all shards, because every core has a list of all leases.
+    /// Logs the writes of revisions that `lane` has just taken, in ascending order, and begins to apply them. If one is
+    /// large, [`Claims::proceed`] must be called in each turn.
+    pub fn log(
+        &mut self,
+        core: &mut Core,
+        lane: LaneId,
+        revisions: Vec<(Revision, Chunks)>,
+        fx: &mut Effects,
+    ) {
+        let state = core.lane(lane);
+        let mut unapplied = VecDeque::new();
+        for (at, writes) in revisions {
+            for (part, chunk) in writes.into_parts() {
+                let chunk = Arc::new(chunk);
+                if let Some(part) = part {
+                    state.proposals.add_part(&state.group, at, part, Arc::clone(&chunk));
+                } else {
+                    chunk.begin_record(state.proposals.batch(), at, None);
+                    state.proposals.batch().extend_from_slice(chunk.bytes());
+                    state.add_revision(at, false);
+                }
+                unapplied.push_back(LoggedChunk { at, part, chunk });
+            }
+        }
+        if unapplied.iter().all(|logged| logged.part.is_none()) {
+            let records = unapplied.into_iter().map(LoggedChunk::decode).collect();
+            return self.install(core, lane, records, fx);
+        }
+        let revisions = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
+        core.waiting.push(revisions.0.prev(), Then::Apply);
+        core.want_turn();
+        self.logged = Some(LoggedRecords { lane, revisions, installs: 0, unapplied });
+    }
+
+    /// Sends the next part of a large revision to its shards, if they have applied the previous one.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        let Some(logged) = self.logged.as_mut().filter(|logged| logged.installs == 0) else {
+            return;
+        };
+        let (first, last) = logged.revisions;
+        if core.order.watermark() >= first.prev()
+            && core.lane(logged.lane).proposals.is_committed(last)
+            && let Some(next) = logged.unapplied.pop_front()
+        {
+            core.order.note_applying(last, core.now_ms());
+            self.send(core, vec![next.decode()], fx);
+        }
+    }
+
+    /// Sends the records that the operation has just logged to the shards.
     pub fn install(
         &mut self,
         core: &mut Core,
@@ -93,10 +161,18 @@ impl Claims {
     ) {
         let at = |record: Option<&Installing>| record.expect("at least one record").at;
         let revisions = (at(records.first()), at(records.last()));
+        let unapplied = VecDeque::new();
+        self.logged = Some(LoggedRecords { lane: logged_by, revisions, installs: 0, unapplied });
+        self.send(core, records, fx);
+    }
+
+    /// Sends records to all shards whose keys they change. The end of a lease goes to all shards, because every core has a
+    /// list of all leases. So does the last part of a large revision, for the watchers.
+    fn send(&mut self, core: &mut Core, records: Vec<Installing>, fx: &mut Effects) {
         let mut per_lane: BTreeMap<LaneId, Vec<Installing>> = BTreeMap::new();
-        for Installing { at, writes, ends } in records {
+        for Installing { at, writes, ends, part } in records {
             let mut parts: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
-            if ends.is_some() {
+            if ends.is_some() || part.is_some_and(|part| part.is_last) {
                 parts.extend((0..core.lane_count).map(|lane| (LaneId(lane), Vec::new())));
             }
             for (sub, write) in writes {
@@ -104,10 +180,10 @@ impl Claims {
                 parts.entry(lane).or_default().push((sub, write));
             }
             for (lane, writes) in parts {
-                per_lane.entry(lane).or_default().push(Installing { at, writes, ends });
+                per_lane.entry(lane).or_default().push(Installing { at, writes, ends, part });
             }
         }
-        self.logged = Some(LoggedRecords { lane: logged_by, revisions, installs: per_lane.len() });
+        self.logged.as_mut().expect("records are logged first").installs = per_lane.len();
         for (lane, records) in per_lane {
             core.send(core.core_of(lane), Message::Install { op: self.op, lane, records }, fx);
         }
@@ -119,6 +195,10 @@ impl Claims {
         let logged = self.logged.as_mut().expect("records are logged before they are installed");
         logged.installs -= 1;
         if logged.installs > 0 {
+            return false;
+        }
+        if !logged.unapplied.is_empty() {
+            core.want_turn();
             return false;
         }
         let (first, last) = logged.revisions;

@@ -55,8 +55,7 @@ impl Core {
                 Want::Reads(mut reads) => {
                     let whole = self.unless_corrupt(|core| {
                         let (shard, control) = (&core.lanes[index].shard, &core.control);
-                        let (highest, is_alone) = (shard.highest(), core.members.is_alone);
-                        let context = Core::context(control, &core.order, highest, is_alone);
+                        let context = Core::context(control, &core.order, shard.highest());
                         // Nothing is copied, because there is no other reference.
                         let reads = Arc::make_mut(&mut reads);
                         shard.read_for_txn(reads, &claim.ranges, context);
@@ -118,7 +117,7 @@ impl Core {
     /// Installs a record of an operation in a shard of this core.
     pub fn install(&mut self, lane: LaneId, record: &Installing) {
         let index = self.lane_index(lane);
-        self.lanes[index].shard.install(record.at, &record.writes, &mut self.outgoing);
+        self.lanes[index].shard.install(record.at, record.part, &record.writes, &mut self.outgoing);
         if let Some(lease) = record.ends {
             self.control.end_lease(lease, record.at);
         }

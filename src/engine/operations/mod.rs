@@ -11,7 +11,7 @@
 //! The order by key prevents deadlocks, also while ranges move.
 //!
 //! ```text
-//! transactions   on the directing core: transactions and deletions of clients
+//! transactions   on the directing core: transactions over several shards, and large deletions
 //! claims         on the directing core: the latches and records of an operation
 //! latches        on the core of a shard
 //! ```
@@ -26,7 +26,7 @@ use bytes::Bytes;
 
 use crate::engine::{Effects, Engine, Origin};
 use crate::keys::{LaneId, LeaseId, Revision};
-use crate::redo::Write;
+use crate::redo::{Part, Write};
 use crate::request::Request;
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
@@ -99,6 +99,8 @@ pub struct Installing {
     pub writes: Vec<(u32, Write)>,
     /// The lease that ends with the record.
     pub ends: Option<LeaseId>,
+    /// The place of the record in a large revision.
+    pub part: Option<Part>,
 }
 
 pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {

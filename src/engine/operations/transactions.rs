@@ -1,16 +1,15 @@
-//! Transactions and deletions over several shards (R9); see [`claims`](super::claims) and
+//! Transactions over several shards (R9), and those that delete too many keys for one turn (R16); see [`claims`](super::claims) and
 //! [`reads`](crate::txn::reads).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::claims::{ClaimStep, Claims};
-use super::{ClaimResult, Installing, Message, Want};
+use super::{ClaimResult, Message, Want};
 use crate::engine::requests::writes::{as_txn, delete_reply};
 use crate::engine::{Core, Effects, Origin};
 use crate::keys::LaneId;
 use crate::keys::set::KeySet;
-use crate::redo::{self, Record};
 use crate::request::{Answer, Error, Reply, Request};
 use crate::route::{Claim, ClaimId};
 use crate::txn::reads::TxnReads;
@@ -18,7 +17,13 @@ use crate::txn::{self, Footprint};
 
 /// The transactions that this core directs.
 #[derive(Default)]
-pub struct CrossShardTransactions(BTreeMap<ClaimId, CrossShardTransaction>);
+pub struct CrossShardTransactions {
+    running: BTreeMap<ClaimId, CrossShardTransaction>,
+    /// Transactions for which a shard has more keys to list. One of them continues in each turn.
+    listing: VecDeque<ClaimId>,
+    /// Transactions whose records are logged, but not applied.
+    logged: BTreeSet<ClaimId>,
+}
 
 struct CrossShardTransaction {
     claims: Claims,
@@ -27,6 +32,8 @@ struct CrossShardTransaction {
     /// The parts whose shards must still be asked. When they have evaluated all compares, they are
     /// asked again for rows.
     left: std::vec::IntoIter<(LaneId, Claim)>,
+    /// The lane whose shard was asked last.
+    asked: LaneId,
     origin: Origin,
     /// The original request. If keys have moved, the transaction begins again with it.
     request: Request,
@@ -34,14 +41,23 @@ struct CrossShardTransaction {
     reads: Arc<TxnReads>,
 }
 
+impl CrossShardTransaction {
+    fn ask(&mut self, core: &mut Core, lane: LaneId, claim: Claim, fx: &mut Effects) {
+        let want = Want::Reads(std::mem::take(&mut self.reads));
+        self.asked = lane;
+        self.claims.add(vec![ClaimStep { lane, claim, want }]);
+        self.claims.claim_next(core, fx);
+    }
+}
+
 impl CrossShardTransactions {
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.running.is_empty()
     }
 
     /// The epoch has ended: forgets all transactions.
     pub fn leave(&mut self) {
-        self.0.clear();
+        *self = CrossShardTransactions::default();
     }
 
     /// Begins a transaction. If this core's range map says that a lane of another core must log it,
@@ -70,19 +86,25 @@ impl CrossShardTransactions {
         let op = claims.op;
         let left = parts.clone().into_iter();
         let reads = Arc::new(TxnReads::new(txn, footprint));
-        self.0.insert(op, CrossShardTransaction { claims, parts, left, origin, request, reads });
+        let asked = lowest;
+        let running = CrossShardTransaction { claims, parts, left, asked, origin, request, reads };
+        self.running.insert(op, running);
         self.ask_next(core, op, fx);
     }
 
     /// A shard has granted a claim, or no longer owns the keys.
     pub fn claimed(&mut self, core: &mut Core, op: ClaimId, result: ClaimResult, fx: &mut Effects) {
-        let running = self.0.get_mut(&op).expect("a running operation");
+        let running = self.running.get_mut(&op).expect("a running operation");
         match result {
             ClaimResult::Reads(reads) => {
                 if let Some(refusal) = reads.refusal() {
                     return self.refuse(core, op, refusal.into(), fx);
                 }
                 running.reads = reads;
+                if running.reads.has_unlisted() {
+                    self.listing.push_back(op);
+                    return core.want_turn();
+                }
             }
             ClaimResult::WrongOwner(version) => {
                 // Keys have moved. Begins again with this range map or a newer one.
@@ -97,9 +119,22 @@ impl CrossShardTransactions {
         self.ask_next(core, op, fx);
     }
 
+    /// Does the next step of large deletions.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        if let Some(op) = self.listing.pop_front() {
+            let running = self.running.get_mut(&op).expect("a running operation");
+            // The keys are latched already.
+            running.ask(core, running.asked, Claim::default(), fx);
+            core.want_turn_if(!self.listing.is_empty());
+        }
+        for op in &self.logged {
+            self.running.get_mut(op).expect("a running operation").claims.proceed(core, fx);
+        }
+    }
+
     /// A shard has installed the record of a transaction. When all shards have, it ends.
     pub fn installed(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
-        let running = self.0.get_mut(&op).expect("a running operation");
+        let running = self.running.get_mut(&op).expect("a running operation");
         if running.claims.installed(core) {
             self.end(core, op, fx);
         }
@@ -108,7 +143,7 @@ impl CrossShardTransactions {
     /// Makes the next claim, which also asks the shard for what the transaction reads there. If no
     /// shard must be asked any more, executes the transaction.
     fn ask_next(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
-        let running = self.0.get_mut(&op).expect("a running operation");
+        let running = self.running.get_mut(&op).expect("a running operation");
         if running.left.as_slice().is_empty() && Arc::make_mut(&mut running.reads).choose_branches()
         {
             running.left = running.parts.clone().into_iter();
@@ -116,14 +151,13 @@ impl CrossShardTransactions {
         let Some((lane, claim)) = running.left.next() else {
             return self.execute(core, op, fx);
         };
-        let want = Want::Reads(std::mem::take(&mut running.reads));
-        running.claims.add(vec![ClaimStep { lane, claim, want }]);
-        running.claims.claim_next(core, fx);
+        running.ask(core, lane, claim, fx);
     }
 
     /// Removes a transaction and releases all its latches. Returns its request.
     fn end(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) -> (Origin, Request) {
-        let ended = self.0.remove(&op).expect("a running operation");
+        let ended = self.running.remove(&op).expect("a running operation");
+        self.logged.remove(&op);
         ended.claims.release(core, fx);
         (ended.origin, ended.request)
     }
@@ -136,7 +170,7 @@ impl CrossShardTransactions {
 
     /// Evaluates a transaction whose keys are latched and read in all shards, and logs its writes.
     fn execute(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
-        let running = self.0.get_mut(&op).expect("a running operation");
+        let running = self.running.get_mut(&op).expect("a running operation");
         let CrossShardTransaction { claims, origin, request, reads, .. } = running;
         let (origin, is_delete) = (*origin, matches!(request, Request::DeleteRange(_)));
         let lane = claims.lowest_lane();
@@ -167,16 +201,10 @@ impl CrossShardTransactions {
             return core.respond_at(seen, origin, Ok(Answer { revision: seen, reply }));
         };
         txn::fill_headers(&mut executed.response, revision.prev());
-        let record = Record::Write { revision, writes: state.writes };
-        let release = core.release();
-        redo::encode(core.lanes[lane_index].proposals.batch(), &record, release);
-        let Record::Write { writes, .. } = record else { unreachable!("just made") };
         let reply = wrap(Reply::Txn(executed.response));
         core.respond_at(revision, origin, Ok(Answer { revision, reply }));
-        core.lanes[lane_index].add_revision(revision, false);
-        let writes = (0..).zip(writes).collect();
-        let record = Installing { at: revision, writes, ends: None };
-        claims.install(core, lane, vec![record], fx);
+        claims.log(core, lane, vec![(revision, state.writes)], fx);
+        self.logged.insert(op);
     }
 }
 

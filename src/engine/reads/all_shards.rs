@@ -52,8 +52,8 @@ struct ShardsRead {
     found: bool,
     records: Vec<(Position, Bytes)>,
     compacted: Revision,
-    /// Per core the revision up to which its records have arrived.
-    reached: Vec<Revision>,
+    /// Per core the position before which its records have arrived.
+    reached: Vec<Position>,
     digest: Digest,
     /// Whether any key has a value at the revision of the digest.
     live: bool,
@@ -165,7 +165,7 @@ impl ShardsOperations {
             found: false,
             records: Vec::new(),
             compacted: core.control.compacted,
-            reached: vec![Revision::ZERO; usize::from(core.core_count)],
+            reached: vec![(Revision::ZERO, 0); usize::from(core.core_count)],
             digest: Digest::new(),
             live: false,
             corrupt: false,
@@ -189,10 +189,10 @@ impl ShardsOperations {
         match found {
             ShardsReply::Keys(mut keys) => read.keys.append(&mut keys),
             ShardsReply::Found(found) => read.found |= found,
-            ShardsReply::Records { mut records, through, live } => {
+            ShardsReply::Records { mut records, next, live } => {
                 read.records.append(&mut records);
                 read.live |= live;
-                read.reached[usize::from(from.0)] = through;
+                read.reached[usize::from(from.0)] = next;
             }
             ShardsReply::Corrupt => read.corrupt = true,
             ShardsReply::Compacted => read.overtaken = true,
@@ -232,17 +232,17 @@ impl ShardsOperations {
             core.respond(origin, Err(Error::Corrupt), fx);
             return OperationProgress::Ended;
         }
-        let through = read.reached.iter().copied().min().unwrap_or(at);
+        let next = read.reached.iter().copied().min().expect("there is a core");
         read.records.sort_unstable_by_key(|(position, _)| *position);
-        let complete = read.records.partition_point(|(position, _)| position.0 <= through);
+        let complete = read.records.partition_point(|(position, _)| *position < next);
         for (_, bytes) in read.records.drain(..complete) {
             read.digest.add(&bytes);
         }
         let compacted = read.compacted;
-        if through < at {
+        if next.0 <= at {
             // Ask only the cores that are furthest behind, so that the records of the others do not
             // accumulate here.
-            let behind = (0..).map(CoreId).zip(&read.reached).filter(|(_, it)| **it == through);
+            let behind = (0..).map(CoreId).zip(&read.reached).filter(|(_, it)| **it == next);
             let behind: Vec<CoreId> = behind.map(|(core, _)| core).collect();
             read.missing = behind.len() as u16;
             for to in behind {

@@ -6,6 +6,7 @@ use prost::Message as _;
 
 use super::ShardReadReply;
 use crate::keys::Revision;
+use crate::mvcc::Position;
 use crate::request::RangeReply;
 use crate::shard::{HistoryReply, Rows, encode_kvs};
 use crate::txn;
@@ -13,8 +14,8 @@ use crate::watch::Event;
 
 /// What several shards have read for a watcher.
 pub enum WatcherRead {
-    /// The next part of the history, which is complete up to the revision.
-    History(Vec<Event>, Revision),
+    /// The next part of the history, which is complete before the position.
+    History(Vec<Event>, Position),
     /// The watcher is registered with all shards of its range. These are the events before.
     Registered(Vec<Event>),
     /// The watcher was not registered, because there are too many existing events for one answer.
@@ -25,15 +26,14 @@ pub enum WatcherRead {
     Corrupt,
 }
 
-/// Merges the history of several shards. It is complete up to the revision up to which all parts
-/// are complete.
+/// Merges the history of several shards. It is complete as far as all parts are.
 pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead {
-    let (mut events, mut through, mut too_far) = (Vec::new(), Revision::MAX, false);
+    let (mut events, mut next, mut too_far) = (Vec::new(), (Revision::MAX, 0), false);
     for part in parts {
         match part {
-            ShardReadReply::History(HistoryReply { events: mut more, through: until }) => {
+            ShardReadReply::History(HistoryReply { events: mut more, next: until }) => {
                 events.append(&mut more);
-                through = through.min(until);
+                next = next.min(until);
             }
             ShardReadReply::TooFar => too_far = true,
             ShardReadReply::Compacted(at) => return WatcherRead::Compacted(at),
@@ -47,7 +47,7 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
         return WatcherRead::TooFar;
     }
     events.sort_by_key(|event: &Event| (event.revision, event.sub));
-    WatcherRead::History(events, through)
+    WatcherRead::History(events, next)
 }
 
 /// Joins the rows of several shards, which are in key order, to one answer.

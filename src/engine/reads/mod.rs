@@ -24,6 +24,7 @@ use cored_proto::etcdserverpb as pb;
 
 use crate::engine::{Effects, Engine};
 use crate::keys::{CoreId, KeyRange, LaneId, Revision};
+use crate::mvcc::Position;
 use crate::request::ReadLimits;
 use crate::shard::{HistoryReply, Rows, TooLong};
 use crate::watch::WatcherId;
@@ -82,8 +83,8 @@ pub enum ShardRead {
     },
     /// The events of a range.
     History {
-        /// First revision.
-        from: Revision,
+        /// First position.
+        from: Position,
         /// Last revision.
         through: Revision,
         /// Whether events contain the previous version of their key.

@@ -10,9 +10,9 @@ use crate::auth::Forbidden;
 use crate::engine::reports::stats::CoreStats;
 use crate::engine::{Core, Effects};
 use crate::keys::{CoreId, LeaseId, Revision};
-use crate::mvcc::HashWalk;
+use crate::mvcc::{HashWalk, Position};
 
-/// Number of versions that a shard adds to a digest in one step, or a little more. Small in tests,
+/// Number of versions that a shard adds to a digest in one step. Small in tests,
 /// so that a digest of their small stores takes several steps.
 const DIGEST_STEP: usize = if cfg!(any(test, feature = "sim")) { 8 } else { 64 };
 
@@ -58,8 +58,8 @@ pub enum ShardsReply {
     Records {
         /// Position and bytes.
         records: Vec<((Revision, u32), Bytes)>,
-        /// The records are complete up to this revision.
-        through: Revision,
+        /// The records are complete before this position.
+        next: Position,
         /// Whether any key has a value at the revision of the digest.
         live: bool,
     },
@@ -157,12 +157,13 @@ impl ShardsQueries {
         }
         let begin = || core.lanes.iter().map(|_| HashWalk::new(at, kept_at, compacted)).collect();
         let mut walks: Vec<HashWalk> = self.digests.remove(&op).unwrap_or_else(begin);
-        let reached = |walks: &[HashWalk]| walks.iter().map(HashWalk::reached).min().unwrap_or(at);
+        let end = (at.next(), 0);
+        let reached = |walks: &[HashWalk]| walks.iter().map(HashWalk::next).min().unwrap_or(end);
         let before = reached(&walks);
         let records = core.unless_corrupt(|core| {
             let mut records = Vec::new();
             for (state, walk) in core.lanes.iter().zip(&mut walks) {
-                if walk.reached() == before {
+                if walk.next() == before {
                     let mut each = |position, bytes: &[u8]| {
                         records.push((position, Bytes::copy_from_slice(bytes)));
                     };
@@ -172,14 +173,14 @@ impl ShardsQueries {
             records
         });
         let Some(records) = records else { return ShardsReply::Corrupt };
-        let through = reached(&walks);
-        if through < at {
+        let next = reached(&walks);
+        if next < end {
             self.digests.insert(op, walks);
         }
         // Only needed after a compaction; see `ShardsOperations::continue_digest`.
-        let live = through >= at
+        let live = next >= end
             && (Revision::FIRST..at).contains(&compacted)
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));
-        ShardsReply::Records { records, through, live }
+        ShardsReply::Records { records, next, live }
     }
 }

@@ -14,6 +14,7 @@ use crate::engine::reports::stats::CoreStats;
 use crate::engine::requests::shard::{pin_long_range, read_revision};
 use crate::engine::{Core, Effects, Origin};
 use crate::keys::{KeyRange, Revision};
+use crate::mvcc::Position;
 use crate::request::{Answer, Error, ReadLimits, Reply, RequestId, StatusReply};
 use crate::txn::Refusal;
 use crate::watch::WatcherId;
@@ -82,7 +83,7 @@ impl ShardedReads {
         core: &mut Core,
         watcher: WatcherId,
         range: &KeyRange,
-        (from, previous, max_bytes): (Revision, bool, usize),
+        (from, previous, max_bytes): (Position, bool, usize),
         fx: &mut Effects,
     ) -> WatcherResult {
         let through = core.turn_watermark();
@@ -153,7 +154,7 @@ impl ShardedReads {
         for (_, part) in parts {
             if let Some(ShardReadReply::History(history)) = part {
                 history.events.retain(|event| event.revision <= at);
-                history.through = history.through.min(at);
+                history.next = history.next.min((at.next(), 0));
             }
         }
     }

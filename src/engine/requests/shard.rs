@@ -1,6 +1,6 @@
 //! Requests and reads for the shards of this core.
 //!
-//! Reads of ranges wait in a queue. Each turn processes some of them in order of arrival, and also
+//! Reads of ranges and of the history wait in a queue. Each turn processes some of them in order of arrival, and also
 //! does all other work. So turns stay short.
 
 use std::collections::VecDeque;
@@ -80,7 +80,7 @@ impl ShardRequests {
         part: PartRead,
         fx: &mut Effects,
     ) {
-        if let ShardRead::Range { .. } = part.read {
+        if let ShardRead::Range { .. } | ShardRead::History { .. } = part.read {
             self.waiting.push_back(WaitingRead::Part(from, part));
         } else {
             self.process_read(core, from, part, fx);
@@ -228,19 +228,23 @@ impl ShardRequests {
                 self.spend_range(&rows);
                 ShardReadReply::Rows(rows)
             }
-            ShardRead::History { from, .. } if from < compacted => {
+            ShardRead::History { from, .. } if from.0 < compacted => {
                 ShardReadReply::Compacted(compacted)
             }
             ShardRead::History { from, through, previous, max_bytes } => {
-                ShardReadReply::History(shard.history(range, from, through, previous, max_bytes))
+                let history = shard.history(range, from, through, previous, max_bytes);
+                // A read that stops early has used up a turn, even if it has only skipped versions.
+                let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
+                self.spend(keys.max(history.events.len()), 0);
+                ShardReadReply::History(history)
             }
             ShardRead::Register { from, .. } if from < compacted => {
                 ShardReadReply::Compacted(compacted)
             }
             ShardRead::Register { watcher, from, previous } => {
-                let through = shard.highest();
+                let (from, through) = ((from, 0), shard.highest());
                 let history = shard.history(range, from, through, previous, REGISTER_BYTES_MAX);
-                if history.through < through {
+                if history.next.0 <= through {
                     return ShardReadReply::TooFar;
                 }
                 shard.registry().add(watcher, range.clone(), previous);

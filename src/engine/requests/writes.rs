@@ -5,7 +5,7 @@ use pb::request_op::Request as Op;
 use pb::response_op::Response;
 
 use super::Message;
-use crate::engine::{Core, Effects, Origin};
+use crate::engine::{Core, Effects, Origin, operations};
 use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::request::{Answer, Error, Reply, Request};
 use crate::shard::{Outcome, Shard};
@@ -75,16 +75,19 @@ impl Core {
         None
     }
 
-    /// Evaluates a write. The shard owns its keys, and no latch blocks them.
+    /// Evaluates a write. The shard owns its keys, and no latch blocks them. A large deletion becomes an operation
+    /// with latches, which takes many turns (R16).
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.accept_writes() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
         }
+        if self.lanes[index].shard.deletes_much(&request) {
+            return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
+        }
         let state = &mut self.lanes[index];
         let lane = state.lane();
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
-        let is_alone = self.members.is_alone;
-        let context = Core::context(&self.control, &self.order, shard.highest(), is_alone);
+        let context = Core::context(&self.control, &self.order, shard.highest());
         let current = context.current;
         let order = &self.order;
         let mut take = || order.take(lane);

@@ -5,7 +5,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
 
 use super::*;
-use crate::txn::{DELETED_BYTES_MAX, DELETED_KEYS_MAX, REPEATED_KEYS_MAX, Refusal};
+use crate::txn::{REPEATED_KEYS_MAX, Refusal};
 
 /// Two nodes with the same keys: one shard of the first owns all of them, and each shard of the second owns half. The
 /// values have more bytes than a transaction may copy from several shards.
@@ -123,28 +123,5 @@ fn the_same_keys_cannot_be_read_again_and_again() {
         let written = node.ask(1, txn(most)).expect("not too many").revision;
         assert_eq!(node.ask(1, txn(most + 1)).err(), Some(Refusal::ReadsTooMuch.into()));
         assert_eq!(node.put(0, "a", ""), written.0 + 1, "no revision was taken");
-    }
-}
-
-#[test]
-fn a_deletion_of_too_many_bytes_is_refused_by_the_shards() {
-    let mut node = two();
-    for letter in ["a", "b", "c", "x"] {
-        node.put(0, &letter.repeat(DELETED_BYTES_MAX / 3), "");
-    }
-    let txn = pb::TxnRequest { success: vec![delete("a", "z")], ..Default::default() };
-    let refused = node.ask(0, Request::Txn(txn)).expect_err("too much");
-    assert_eq!(refused, Error::Refused(Refusal::DeletesTooMuch));
-}
-
-#[test]
-fn a_member_alone_deletes_as_many_keys_as_there_are() {
-    for mut node in [Node::new(2, 2), two()] {
-        let key = |n| format!("{}{n}", ["a", "x"][n % 2]);
-        let success = (0..=DELETED_KEYS_MAX).map(|n| put_op(&key(n), 0)).collect();
-        let txn = |success| Request::Txn(pb::TxnRequest { success, ..Default::default() });
-        node.ask(0, txn(success)).expect("written");
-        node.ask(0, txn(vec![delete("a", "z")])).expect("deleted");
-        assert_eq!(node.all(0), "");
     }
 }

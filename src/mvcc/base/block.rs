@@ -319,9 +319,9 @@ impl<'a> BlockView<'a> {
         number(&self.block.order, place)
     }
 
-    /// The number of versions that are older than revision `from`.
-    pub(super) fn older(&self, from: Revision) -> usize {
-        let older = |v: usize| self.position(v).is_some_and(|position| position.0 < from);
+    /// The number of versions that are before position `from`.
+    pub(super) fn older(&self, from: Position) -> usize {
+        let older = |v: usize| self.position(v).is_some_and(|position| position < from);
         self.block.order.partition_point(|v| older(v.to_native() as usize))
     }
 

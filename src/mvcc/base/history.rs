@@ -28,7 +28,7 @@ pub struct History<'a> {
 #[derive(Debug)]
 pub struct HistoryMerge {
     ranges: Vec<KeyRange>,
-    from: Revision,
+    from: Position,
     through: Revision,
     /// For each source the position of its next version. Before its block is opened, it is a lower bound of that.
     next: BinaryHeap<Reverse<(Position, usize)>>,
@@ -54,7 +54,7 @@ impl HistoryMerge {
     pub(super) fn new(
         base: &Base,
         ranges: &[KeyRange],
-        from: Revision,
+        from: Position,
         through: Revision,
     ) -> HistoryMerge {
         let ranges: Vec<KeyRange> = ranges.iter().filter(|r| !r.is_empty()).cloned().collect();
@@ -63,14 +63,14 @@ impl HistoryMerge {
         blocks.dedup();
         blocks.retain(|number| {
             let row = &base.blocks[*number];
-            row.oldest <= through && row.newest >= from
+            row.oldest <= through && row.newest >= from.0
         });
         let next = blocks.iter().enumerate();
-        let next = next.map(|(at, n)| Reverse(((base.blocks[*n].oldest.max(from), 0), at)));
+        let next = next.map(|(at, n)| Reverse((from.max((base.blocks[*n].oldest, 0)), at)));
         HistoryMerge {
             from,
             through,
-            next: if from > through { BinaryHeap::new() } else { next.collect() },
+            next: if from.0 > through { BinaryHeap::new() } else { next.collect() },
             sources: blocks.iter().map(|block| BlockSource { block: *block, walk: None }).collect(),
             ranges,
         }
@@ -94,7 +94,7 @@ impl HistoryMerge {
                 .into_iter()
                 .flatten()
                 .filter_map(|v| Some((view.position(v)?, v)))
-                .filter(|((revision, _), _)| self.from <= *revision && *revision <= self.through)
+                .filter(|(position, _)| self.from <= *position && position.0 <= self.through)
                 .collect();
             picked.sort_unstable_by(|a, b| b.cmp(a));
             Walk::Picked(picked.into_iter().map(|(_, v)| v).collect())

@@ -39,7 +39,7 @@ impl Row {
             0 => Change::Delete,
             _ => Change::Put { value: value.into(), create, version, lease },
         };
-        store.install(self.at, &self.key, &change);
+        store.install(self.at, &self.key, change.borrowed());
     }
 }
 

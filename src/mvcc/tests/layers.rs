@@ -132,7 +132,7 @@ fn replay_reads_no_base() {
     for (at, version) in [(6, 2), (7, 3)] {
         let (value, create, lease) = (bytes::Bytes::new(), Revision(2), LeaseId::NONE);
         let change = Change::Put { value, create, version, lease };
-        unread.install((Revision(at), 0), b"a", &change);
+        unread.install((Revision(at), 0), b"a", change.borrowed());
     }
     assert_eq!(unread.touch(&KeyRange::single(b"a")), Ok(()), "its newest version is in memory");
     assert_eq!(unread.fault(), None);

@@ -158,7 +158,7 @@ impl World {
             assert_eq!(self.store.put(at, key, &value, lease), (create, version));
         } else {
             let value = Bytes::from(value.clone());
-            self.store.install(at, key, &Change::Put { value, create, version, lease });
+            self.store.install(at, key, Change::Put { value, create, version, lease }.borrowed());
         }
         let row = Row { key: key.to_vec(), value, create, at, version, lease };
         self.model.keys.entry(key.to_vec()).or_default().push(row);
@@ -227,7 +227,7 @@ impl World {
                 0 => Change::Delete,
                 _ => Change::Put { value: value.into(), create, version, lease },
             };
-            self.store.install(at, &key, &change);
+            self.store.install(at, &key, change.borrowed());
         }
         self.store.compact(self.model.compacted);
     }
@@ -334,11 +334,11 @@ impl World {
         let at = self.readable();
         let mut records = Vec::new();
         let mut walk = HashWalk::new(at, at, self.model.compacted);
-        while walk.reached() < at {
-            let before = walk.reached();
+        while walk.next().0 <= at {
+            let before = walk.next();
             let mut each = |position, bytes: &[u8]| records.push((position, bytes.to_vec()));
             self.store.hash_records(&mut walk, 1 + self.random.index(40), &mut each);
-            assert!(walk.reached() > before);
+            assert!(walk.next() > before);
             if self.random.percent(25) {
                 walk.base_changed();
             }

@@ -81,13 +81,13 @@ fn a_record_is_installed_as_it_says() {
         version: 7,
         lease: LeaseId(-9),
     };
-    store.install((Revision(9), 4), b"k", &change);
+    store.install((Revision(9), 4), b"k", change.borrowed());
     let version = store.newest(b"k").unwrap();
     assert_eq!((version.create, version.version), (Revision(3), 7));
     assert_eq!((version.position(), version.lease), ((Revision(9), 4), LeaseId(-9)));
     assert_eq!(put(&mut store, 10, "k", "y"), (3, 8));
     assert_eq!(store.newest(b"k").unwrap().lease, NONE);
-    store.install((Revision(11), 0), b"k", &Change::Delete);
+    store.install((Revision(11), 0), b"k", Change::Delete.borrowed());
     assert_eq!(store.newest(b"k"), None);
 }
 
@@ -280,7 +280,7 @@ fn hashkv_equals_etcds_known_answers() {
         let mut digest = Digest::new();
         let mut walk = HashWalk::new(at, at, compacted);
         store.hash_records(&mut walk, usize::MAX, &mut |_, record| digest.add(record));
-        assert_eq!(walk.reached(), at);
+        assert_eq!(walk.next(), (at.next(), 0));
         digest.value()
     };
     let mut store = Store::new();

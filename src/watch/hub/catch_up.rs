@@ -5,6 +5,7 @@ use super::super::watcher::{Phase, Watcher};
 use super::super::{Event, WatcherId};
 use super::{Action, Hub, pb, send};
 use crate::keys::Revision;
+use crate::mvcc::Position;
 
 /// Running reads that can return much data. This and the size of a read limit the memory for history.
 const READS_MAX: usize = 16;
@@ -13,19 +14,28 @@ const READS_MAX: usize = 16;
 const HELD_BYTES_MAX: usize = 1 << 20;
 
 impl Hub {
-    /// Answers [`Action::History`]: all events from the requested revision to `through`, in the order of their
-    /// positions. `through` is not above the watermark. Events above `through` are incomplete, because only some
+    /// Answers [`Action::History`]: all events from the requested position to before `next`, in the order of their
+    /// positions. They are not above the watermark. Events from `next` on are incomplete, because only some
     /// shards have returned them; they are ignored and read again later.
     pub fn history(
         &mut self,
         watcher: WatcherId,
         mut events: Vec<Event>,
-        through: Revision,
+        next: Position,
         out: &mut Vec<Action>,
     ) {
-        self.reads.remove(&watcher.number);
+        let assembly = self.end_read(watcher);
         if let Some(index) = self.watchers.find(watcher.number) {
+            if next.0 == self.watchers.get(index).next && next.1 > 0 {
+                events.retain(|event| event.position() < next);
+                self.assemble(watcher, index, (&events, next.1), assembly, out);
+                return self.start_reads(out);
+            }
+            let through = next.0.prev();
             events.retain(|event| event.revision <= through);
+            if let Some(Err(reason)) = assembly.map(|it| self.complete(index, &events, it, out)) {
+                return self.unreadable(watcher, reason, out);
+            }
             self.send_events(index, &events, through.max(self.w), out);
             let entry = self.watchers.at(index);
             entry.next = entry.next.max(through.next());
@@ -96,7 +106,7 @@ impl Hub {
     /// Answers [`Action::Register`] and [`Action::History`]: a shard says that the requested revision is
     /// compacted. `compacted` is the last compaction that this core knows, which may be an older one.
     pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
-        self.reads.remove(&watcher.number);
+        self.end_read(watcher);
         self.note_compaction(compacted, out);
         let index = self.watchers.find(watcher.number);
         let phase = index.map(|index| &self.watchers.at(index).phase);
@@ -118,7 +128,7 @@ impl Hub {
     /// Answers [`Action::Register`] and [`Action::History`]: some of the history is damaged, so the watcher is
     /// canceled with `reason`.
     pub fn unreadable(&mut self, watcher: WatcherId, reason: &str, out: &mut Vec<Action>) {
-        self.reads.remove(&watcher.number);
+        self.end_read(watcher);
         let index = self.watchers.find(watcher.number);
         let phase = index.map(|index| &self.watchers.at(index).phase);
         if !matches!(phase, Some(Phase::Reading { .. })) {
@@ -168,13 +178,13 @@ impl Hub {
     /// Holds an event until the watcher is registered.
     pub(super) fn hold(&mut self, index: usize, event: &Event, out: &mut Vec<Action>) {
         let watcher = self.watchers.at(index);
-        let lacks_previous = watcher.wants.previous && event.lacks_previous;
+        let is_incomplete = watcher.wants.misses(event);
         let Phase::Registering { held, held_bytes } = &mut watcher.phase else {
             unreachable!("the caller has checked the phase")
         };
         *held_bytes += event.bytes();
         held.push(event.clone());
-        if *held_bytes > HELD_BYTES_MAX || lacks_previous {
+        if *held_bytes > HELD_BYTES_MAX || is_incomplete {
             // The watcher gets a new number, so the answer to the registration will unregister the old one.
             self.queue(index, out);
         }
@@ -191,6 +201,7 @@ impl Hub {
 
     /// Starts queued reads until [`READS_MAX`] are running, or no client may have more responses.
     pub(super) fn start_reads(&mut self, out: &mut Vec<Action>) {
+        self.queue_next_assembly();
         while self.reads.len() < READS_MAX
             && let Some(number) = self.shares.next(self.config.history_bytes)
         {
@@ -212,13 +223,21 @@ impl Hub {
             return;
         }
         entry.phase = Phase::Reading { until: self.w };
-        let (range, from) = (entry.range.clone(), entry.next);
-        let prev_kv = entry.wants.previous;
         let number = self.watchers.renumber(index);
         self.reads.insert(number);
-        let max_bytes = self.config.history_bytes;
-        let watcher = self.name(number);
-        out.push(Action::History { watcher, range, from, prev_kv, max_bytes });
+        out.push(self.read_from(index, 0));
+    }
+
+    /// The read of the history from a sub-revision of the watcher's next revision.
+    pub(super) fn read_from(&self, index: usize, sub: u32) -> Action {
+        let Watcher { range, next, wants, .. } = self.watchers.get(index);
+        Action::History {
+            watcher: self.name(self.watchers.number(index)),
+            range: range.clone(),
+            from: (*next, sub),
+            prev_kv: wants.previous,
+            max_bytes: self.config.history_bytes,
+        }
     }
 
     /// Unregisters a live watcher whose client reads too slowly. It has not been sent the event at `next`.

@@ -134,9 +134,9 @@ impl Hub {
                 continue;
             }
             let bytes = watcher.batch.iter().map(|at| events[*at as usize].bytes()).sum();
-            let lacks_previous = |at: &u32| events[*at as usize].lacks_previous;
+            let is_incomplete = |at: &u32| watcher.wants.misses(&events[*at as usize]);
             if !self.shares.may_have(&stream.unread, bytes)
-                || watcher.wants.previous && watcher.batch.iter().any(lacks_previous)
+                || watcher.batch.iter().any(is_incomplete)
             {
                 let first = std::mem::take(&mut watcher.batch)[0];
                 self.read_again(index, events[first as usize].revision, out);

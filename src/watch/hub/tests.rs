@@ -121,7 +121,7 @@ impl Bench {
 
     fn reads(&mut self) -> (WatcherId, Revision) {
         match self.action() {
-            Action::History { watcher, from, .. } => (watcher, from),
+            Action::History { watcher, from: (from, 0), .. } => (watcher, from),
             other => panic!("not a read of history: {other:?}"),
         }
     }
@@ -318,12 +318,12 @@ fn history_comes_in_chunks_then_what_the_shards_have_then_what_is_new() {
     assert!(bench.response().created);
     let (read, from) = bench.reads();
     assert_eq!(from, Revision(3));
-    bench.call(|hub, _, out| hub.history(read, vec![put("a", 3, "")], Revision(6), out));
+    bench.call(|hub, _, out| hub.history(read, vec![put("a", 3, "")], (Revision(7), 0), out));
     let response = bench.response();
     assert_eq!((response.header, revisions(&response)), (header(10), vec![3]));
     let (read, from) = bench.reads();
     assert_eq!(from, Revision(7), "the first chunk was not all");
-    bench.call(|hub, _, out| hub.history(read, vec![put("a", 8, "")], Revision(10), out));
+    bench.call(|hub, _, out| hub.history(read, vec![put("a", 8, "")], (Revision(11), 0), out));
     assert_eq!(revisions(&bench.response()), [8]);
     let watcher = bench.registers();
 
@@ -372,7 +372,7 @@ fn too_much_above_the_watermark_is_awaited() {
     bench.advance(12);
     let (read, from) = bench.reads();
     assert_eq!(from, Revision(11));
-    bench.call(|hub, _, out| hub.history(read, vec![put("a", 12, "")], Revision(12), out));
+    bench.call(|hub, _, out| hub.history(read, vec![put("a", 12, "")], (Revision(13), 0), out));
     assert_eq!(revisions(&bench.response()), [12]);
 
     // The epoch ends, and with it the events above the watermark.
@@ -485,7 +485,7 @@ fn progress_is_answered_once_when_everything_before_it_is_sent() {
     bench.advance(5);
     bench.nothing();
     bench.matched(&put("a", 6, ""), &[watcher]);
-    bench.call(|hub, _, out| hub.history(read, vec![put("b", 4, "")], Revision(5), out));
+    bench.call(|hub, _, out| hub.history(read, vec![put("b", 4, "")], (Revision(6), 0), out));
     bench.response();
     let second = bench.registers();
     bench.call(|hub, _, out| hub.registered(second, Vec::new(), out));
@@ -614,7 +614,7 @@ fn a_client_that_reads_slowly_falls_behind_alone_and_comes_back() {
     let (read, from) = bench.reads();
     assert_eq!(from, Revision(7));
     let missed = vec![put("a", 7, &value), put("a", 8, &value)];
-    bench.call(|hub, _, out| hub.history(read, missed, Revision(9), out));
+    bench.call(|hub, _, out| hub.history(read, missed, (Revision(10), 0), out));
     assert_eq!(revisions(&bench.response()), [7, 8]);
     bench.registers();
     bench.nothing();

@@ -369,8 +369,8 @@ impl World {
             Some(_) => self.hub.compacted(gather.watcher, compacted, out),
             None if gather.register => self.hub.registered(gather.watcher, gather.events, out),
             None => {
-                let through = Revision(gather.through);
-                self.hub.history(gather.watcher, gather.events, through, out);
+                let next = (Revision(gather.through + 1), 0);
+                self.hub.history(gather.watcher, gather.events, next, out);
             }
         }
     }
@@ -388,7 +388,7 @@ impl World {
                 Action::Register { watcher, range, from, prev_kv } => {
                     self.ask(watcher, range, from, prev_kv, How::Register(watcher));
                 }
-                Action::History { watcher, range, from, prev_kv, max_bytes } => {
+                Action::History { watcher, range, from: (from, _), prev_kv, max_bytes } => {
                     assert!(self.history_bytes.contains(&max_bytes));
                     let how = How::History { through: w, max_bytes };
                     self.ask(watcher, range, from, prev_kv, how);

@@ -44,7 +44,7 @@ impl Clients {
             match action {
                 Action::History { watcher, .. } => {
                     let events = vec![put("a", 5, &"x".repeat(1000))];
-                    self.hub.history(watcher, events, Revision(5), &mut out);
+                    self.hub.history(watcher, events, (Revision(6), 0), &mut out);
                 }
                 Action::Register { watcher, .. } => {
                     self.hub.registered(watcher, Vec::new(), &mut out);

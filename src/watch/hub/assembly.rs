@@ -1,0 +1,95 @@
+//! Reads a large revision for a watcher over many turns (R16).
+//!
+//! Clients get a revision in one response, or in fragments with no other response between them. So nothing is sent until
+//! the whole revision is encoded. That can take much memory, so a core does it for one watcher at a time.
+
+use super::super::response::LargeResponse;
+use super::super::watcher::Phase;
+use super::super::{Event, WatcherId};
+use super::{Action, Hub, send};
+use crate::sizes;
+
+/// Why a watcher is canceled if a revision does not fit into a gRPC message.
+const TOO_LARGE: &str = "the events of one revision exceed 2 GiB; watch with the option fragment";
+
+/// A partly encoded revision. Its watcher always has a read in progress.
+#[derive(Debug)]
+pub(super) struct Assembly {
+    /// The number of the watcher.
+    number: u64,
+    response: LargeResponse,
+}
+
+impl Hub {
+    /// A read has stopped before sub-revision `next_sub` of the revision with which it began. Keeps the events and reads on.
+    pub(super) fn assemble(
+        &mut self,
+        watcher: WatcherId,
+        index: usize,
+        (events, next_sub): (&[Event], u32),
+        assembly: Option<Assembly>,
+        out: &mut Vec<Action>,
+    ) {
+        if self.assembly.is_some() {
+            self.watchers.at(index).phase = Phase::Queued;
+            return self.awaiting_assembly.push_back(self.watchers.renumber(index));
+        }
+        let mut assembly = assembly.unwrap_or_else(|| {
+            let entry = self.watchers.get(index);
+            let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
+            let fragment_bytes = entry.wants.fragments.then_some(fragment_bytes);
+            let head = self.head(entry.next.max(self.w));
+            let response = LargeResponse::new(head, entry.id, entry.wants.previous, fragment_bytes);
+            Assembly { number: watcher.number, response }
+        });
+        let entry = self.watchers.at(index);
+        let mut wanted = events.iter().filter(|event| entry.wants.accepts(event));
+        if !wanted.all(|event| assembly.response.push(event)) {
+            return self.unreadable(watcher, TOO_LARGE, out);
+        }
+        self.assembly = Some(assembly);
+        self.reads.insert(watcher.number);
+        out.push(self.read_from(index, next_sub));
+    }
+
+    /// Sends a large revision, whose last events are the first ones of `events`.
+    pub(super) fn complete(
+        &mut self,
+        index: usize,
+        events: &[Event],
+        Assembly { mut response, .. }: Assembly,
+        out: &mut Vec<Action>,
+    ) -> Result<(), &'static str> {
+        let entry = self.watchers.at(index);
+        let revision = entry.next;
+        let last = events.iter().take_while(|event| event.revision == revision);
+        if !last.filter(|event| entry.wants.accepts(event)).all(|event| response.push(event)) {
+            return Err(TOO_LARGE);
+        }
+        entry.next = revision.next();
+        entry.quiet &= response.events == 0;
+        self.sent_events += response.events;
+        for bytes in response.finish() {
+            send(&mut self.streams, entry.stream, bytes, out);
+        }
+        Ok(())
+    }
+
+    /// A read for `watcher` has finished. Returns its partly encoded revision, if it has one.
+    pub(super) fn end_read(&mut self, watcher: WatcherId) -> Option<Assembly> {
+        self.reads.remove(&watcher.number);
+        self.assembly.take_if(|assembly| assembly.number == watcher.number)
+    }
+
+    /// If no large revision is being read, queues the next watcher that waits for that.
+    pub(super) fn queue_next_assembly(&mut self) {
+        while self.assembly.is_none()
+            && let Some(number) = self.awaiting_assembly.pop_front()
+        {
+            if let Some(index) = self.watchers.find(number) {
+                let stream = &self.streams[&self.watchers.get(index).stream];
+                return self.shares.wait(&stream.unread, number);
+            }
+        }
+    }
+}
