@@ -8,6 +8,7 @@ use std::process::Command;
 
 use common::{Place, Process, Server, grpc};
 use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request as Op;
 use prost::Message;
 
 fn coredctl() -> Command {
@@ -85,6 +86,16 @@ fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
         pb::DeleteRangeRequest { key: "r".into(), range_end: "s".into(), ..<_>::default() };
     let deleted: pb::DeleteRangeResponse = call(&source, "KV/DeleteRange", &delete);
     assert_eq!(deleted.deleted, 300);
+    // The same by two ranges in one transaction, with a key that stays between them.
+    (0..300).for_each(|number| put(&source, &format!("txn/{number:03}"), 0));
+    let delete = |key: &'static str, end: &'static str| {
+        let (key, range_end) = (key.into(), end.into());
+        Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
+    };
+    let done = Op::RequestPut(pb::PutRequest { key: "txn/done".into(), ..<_>::default() });
+    let operations = [delete("txn/", "txn/150"), delete("txn/151", "txn/3"), done];
+    let success = operations.map(|op| pb::RequestOp { request: Some(op) }).into();
+    let _: pb::TxnResponse = call(&source, "KV/Txn", &pb::TxnRequest { success, ..<_>::default() });
     let compact = pb::CompactionRequest { revision: 200, physical: true };
     let _: pb::CompactionResponse = call(&source, "KV/Compact", &compact);
     grant(&source, 4, 1000);

@@ -12,7 +12,7 @@
 //! ```
 
 use std::cmp::Ordering;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -246,32 +246,74 @@ impl Mirror {
         }
     }
 
-    /// Repeats a revision with more deletions than a transaction may have: that of a range, or the end of a lease.
+    /// Repeats a revision with more changes than a transaction may have: it has deleted ranges, or revoked a lease.
     async fn deletion(&self, changes: &Changes) -> Result<Write, Failure> {
-        let (copy, count) = (&self.options.copy, changes.events.len());
-        if changes.events.iter().all(is_delete) {
-            let (first, last) = (key(&changes.events[0]), key(&changes.events[count - 1]));
-            let range_end: Bytes = [&last[..], &[0]].concat().into();
-            let range = RangeRequest { key: first, range_end, limit: 1, ..<_>::default() };
-            let found = ask(copy, &range).await?;
-            let RangeRequest { key, range_end, .. } = range;
-            if found.count == count as i64 {
-                let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-                let request = Some(Request::RequestDeleteRange(delete));
-                return Ok(Write::Txn(vec![RequestOp { request }]));
-            }
-            let id = found.kvs.first().map_or(0, |kv| kv.lease);
+        let (copy, events) = (&self.options.copy, &changes.events);
+        if let Some(operations) = self.with_ranges(events, 1).await? {
+            return Ok(Write::Txn(operations));
+        }
+        let first = ask(copy, &RangeRequest { key: key(&events[0]), ..<_>::default() }).await?;
+        let id = first.kvs.first().map_or(0, |kv| kv.lease);
+        if id != 0 && events.iter().all(is_delete) {
             let of_lease = ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
             let of_lease: HashSet<Bytes> = of_lease.into_iter().collect();
-            let deleted: HashSet<Bytes> = changes.events.iter().map(self::key).collect();
-            if of_lease == deleted {
+            if of_lease == events.iter().map(key).collect::<HashSet<_>>() {
                 return Ok(Write::Revoke(id));
             }
         }
-        Err(Failure::Refused(format!(
-            "revision {} has {count} changes. --max-txn-ops must be as high, here and at the other cluster",
-            changes.revision
-        )))
+        let operations = self.with_ranges(events, self.options.max_txn_ops).await?;
+        operations.map(Write::Txn).ok_or_else(|| {
+            Failure::Refused(format!(
+                "revision {} has {} changes. --max-txn-ops must be as high, here and at the other cluster",
+                changes.revision,
+                events.len()
+            ))
+        })
+    }
+
+    /// The operations for `events`, with one for each run of deleted keys that are adjacent in the copy. `None` if more
+    /// than `operations_max` are needed.
+    async fn with_ranges(
+        &self,
+        events: &[Event],
+        operations_max: usize,
+    ) -> Result<Option<Vec<RequestOp>>, Failure> {
+        let puts: BTreeSet<Bytes> = events.iter().filter(|it| !is_delete(it)).map(key).collect();
+        let can_join = |a: &Event, b: &Event| {
+            let keys = key(a)..key(b);
+            is_delete(a) && is_delete(b) && !keys.is_empty() && puts.range(keys).next().is_none()
+        };
+        let mut operations = Vec::new();
+        for mut run in events.chunk_by(can_join) {
+            while !run.is_empty() {
+                if operations.len() == operations_max {
+                    return Ok(None);
+                }
+                let (adjacent, rest) = run.split_at(self.count_adjacent(run).await?);
+                operations.push(match adjacent {
+                    [single] => operation(single),
+                    all => RequestOp { request: Some(Request::RequestDeleteRange(span(all))) },
+                });
+                run = rest;
+            }
+        }
+        Ok(Some(operations))
+    }
+
+    /// How many of the first keys of `run`, which ascend, have no other key of the copy between them. At least one.
+    async fn count_adjacent(&self, run: &[Event]) -> Result<usize, Failure> {
+        // A binary search that tries the whole run first.
+        let (mut low, mut high, mut tried) = (1, run.len(), run.len());
+        while low < high {
+            let DeleteRangeRequest { key, range_end, .. } = span(&run[..tried]);
+            let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
+            match ask(&self.options.copy, &count).await?.count == tried as i64 {
+                true => low = tried,
+                false => high = tried - 1,
+            }
+            tried = (low + high).div_ceil(2);
+        }
+        Ok(low)
     }
 
     /// Copies what a watch does not bring.
@@ -409,6 +451,12 @@ enum Write {
 
 fn key(event: &Event) -> Bytes {
     event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default()
+}
+
+/// Deletes all keys from that of the first event to that of the last one.
+fn span(events: &[Event]) -> DeleteRangeRequest {
+    let range_end = [&key(&events[events.len() - 1])[..], &[0]].concat().into();
+    DeleteRangeRequest { key: key(&events[0]), range_end, prev_kv: false }
 }
 
 /// Whether the first key that is changed is older than `revision`.
