@@ -220,6 +220,11 @@ impl Stream {
         self.0.send(framed.freeze(), is_last);
     }
 
+    /// Sets the size of the largest message that is received, in bytes.
+    pub fn accept(&mut self, bytes_max: usize) {
+        self.0.accept(bytes_max);
+    }
+
     /// Ends this direction after the last message.
     pub fn end(&mut self) {
         self.0.send(Bytes::new(), true);

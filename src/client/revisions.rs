@@ -37,6 +37,10 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Time to wait for the end of a watch of revision 1.
 const COMPACTED_WAIT: Duration = Duration::from_secs(1);
 
+/// The largest response that is accepted whole. Fragments are the exception, because etcd needs quadratic time to make them:
+/// minutes for a deletion of some 100,000 keys.
+const WHOLE_BYTES_MAX: usize = 512 << 20;
+
 /// The key and the end of the range of all keys. It is also a key that nobody has.
 pub const ALL: &[u8] = &[0];
 
@@ -149,7 +153,7 @@ pub enum Step {
     Changes(Changes),
 }
 
-/// Reads the revisions of a source. It needs memory for the largest revision, and for a few MiB.
+/// Reads the revisions of a source. It needs memory for the largest revision or response.
 pub struct Revisions {
     client: Rc<Client>,
     cluster: Option<u64>,
@@ -160,6 +164,8 @@ pub struct Revisions {
     arrived: VecDeque<Event>,
     /// Whether the last of them completes its revision.
     is_complete: bool,
+    /// Set while the watch asks for fragments: the last revision before the response that was too large.
+    fragments_after: Option<i64>,
 }
 
 impl Revisions {
@@ -168,7 +174,15 @@ impl Revisions {
     #[must_use]
     pub fn after(client: Rc<Client>, last: Known) -> Revisions {
         let arrived = VecDeque::new();
-        Revisions { client, cluster: None, last, stream: None, arrived, is_complete: false }
+        Revisions {
+            client,
+            cluster: None,
+            last,
+            stream: None,
+            arrived,
+            is_complete: false,
+            fragments_after: None,
+        }
     }
 
     /// Refuses another cluster than the one with this ID. Without this, the first one that answers is accepted.
@@ -198,8 +212,16 @@ impl Revisions {
                     return Err(Error::Differs { revision: changes.revision });
                 }
             }
+            let is_past = |after: &mut i64| self.arrived.is_empty() && self.last.revision > *after;
+            if self.fragments_after.take_if(is_past).is_some() {
+                self.stream = None;
+            }
             let Some(stream) = &mut self.stream else { return self.open().await };
             let error = match stream.next::<WatchResponse>().await {
+                next if self.fragments_after.is_none() && is_too_large(&next) => {
+                    (self.stream, self.fragments_after) = (None, Some(self.last.revision));
+                    continue;
+                }
                 Ok(Some(response)) if response.canceled => {
                     self.stream = None;
                     return Err(match response.compact_revision {
@@ -275,7 +297,11 @@ impl Revisions {
         if newest < last {
             return Err(Error::WentBack { last, newest });
         }
-        self.stream = Some(watch(&self.client, ALL, last).await?);
+        let mut stream = watch(&self.client, ALL, last, self.fragments_after.is_some()).await?;
+        if self.fragments_after.is_none() {
+            stream.accept(WHOLE_BYTES_MAX);
+        }
+        self.stream = Some(stream);
         Ok(Step::Opened { newest })
     }
 }
@@ -284,14 +310,24 @@ async fn watch(
     client: &Client,
     range_end: &'static [u8],
     start_revision: i64,
+    fragment: bool,
 ) -> Result<Stream, CallError> {
     let mut stream = client.open(WatchRequest::PATH).await?;
     let (key, range_end) = (ALL.into(), range_end.into());
-    let create =
-        WatchCreateRequest { key, range_end, start_revision, fragment: true, ..<_>::default() };
+    let create = WatchCreateRequest { key, range_end, start_revision, fragment, ..<_>::default() };
     let create = Some(RequestUnion::CreateRequest(create));
     stream.send(&WatchRequest { request_union: create }, false);
     Ok(stream)
+}
+
+/// Whether a watch has failed because the source or this client cannot handle a response of that size.
+fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
+    match next {
+        Err(CallError::TooLong { .. }) => true,
+        Err(CallError::Status { message, .. }) => message.contains("message larger than max"),
+        Ok(Some(response)) => response.cancel_reason == crate::watch::TOO_LARGE,
+        _ => false,
+    }
 }
 
 fn revision(event: &Event) -> i64 {
@@ -313,7 +349,7 @@ pub async fn newest(client: &Client) -> Result<ResponseHeader, CallError> {
 /// The cluster does not answer, or refuses the user.
 pub async fn compacted(client: &Client) -> Result<i64, CallError> {
     // The server ends a watch from a compacted revision at once, and says which one it is.
-    let mut stream = watch(client, &[], 1).await?;
+    let mut stream = watch(client, &[], 1, false).await?;
     let ended = async {
         while let Some(response) = stream.next::<WatchResponse>().await? {
             if response.canceled {

@@ -69,3 +69,7 @@ pub enum WatchInput {
     /// The stream has ended; nothing more may be sent to it.
     Close,
 }
+
+/// Why a watcher is canceled if a revision does not fit into a gRPC message.
+pub const TOO_LARGE: &str =
+    "the events of one revision exceed 2 GiB; watch with the option fragment";

@@ -5,12 +5,9 @@
 
 use super::super::response::LargeResponse;
 use super::super::watcher::Phase;
-use super::super::{Event, WatcherId};
+use super::super::{Event, TOO_LARGE, WatcherId};
 use super::{Action, Hub, send};
 use crate::sizes;
-
-/// Why a watcher is canceled if a revision does not fit into a gRPC message.
-const TOO_LARGE: &str = "the events of one revision exceed 2 GiB; watch with the option fragment";
 
 /// A partly encoded revision. Its watcher always has a read in progress.
 #[derive(Debug)]
