@@ -13,6 +13,7 @@ use prost::Message;
 use serde_json::json;
 
 use common::attack::{Attack, MIB};
+use common::cluster::Cluster;
 use common::grpc::{self, Request};
 use common::http::{b64, number, text};
 
@@ -219,4 +220,29 @@ fn long_ranges_are_sorted() {
     let keys = (0..20_000).rev().map(|n| format!("sort/a{n:07}"));
     assert!(kvs.iter().map(|kv| text(&kv["key"])).eq(keys));
     assert_eq!(number(&txn["responses"][1]["response_range"]["count"]), 40_000);
+}
+
+/// The usual cure for a full store, through a follower. The response has more than the engine builds in one turn.
+#[test]
+fn a_cluster_deletes_a_large_prefix_in_one_revision() {
+    const KEYS: usize = 20_000;
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let (follower, ports) = ((leader + 1) % 3, cluster.ports());
+    fill(ports[leader], "events/", KEYS, 1000);
+    let before = grpc::unary::<pb::RangeResponse>(ports[leader], RANGE, &below("events/"));
+    let before = before.expect("a range");
+    let pb::RangeRequest { key, range_end, .. } = below("events/");
+    let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
+    let path = "/etcdserverpb.KV/DeleteRange";
+    let deleted = grpc::unary::<pb::DeleteRangeResponse>(ports[follower], path, &delete);
+    let deleted = deleted.expect("deleted");
+    let revision = |header: Option<pb::ResponseHeader>| header.expect("a header").revision;
+    assert_eq!(revision(deleted.header), revision(before.header) + 1);
+    assert!(deleted.deleted == KEYS as i64 && deleted.prev_kvs == before.kvs);
+    cluster.wait_equal();
+    cluster.members[follower].process.kill();
+    cluster.start_again(follower);
+    cluster.wait_ready(follower);
+    cluster.wait_equal();
 }

@@ -98,15 +98,22 @@ impl Api {
         let who = self.identify(caller);
         match method.name {
             "DeleteRange" => {
-                let delete: pb::DeleteRangeRequest = decode(request)?;
+                let delete: pb::DeleteRangeRequest = decode(request.clone())?;
                 check::delete_range(&delete)?;
                 // An invalid token is reported before a request that is too large.
                 who.principal()?;
                 check::size(len_bytes, self.settings.max_request_bytes)?;
                 let bytes = cost::delete_answer(&delete) + cost::written(len_bytes);
                 let held = memory.hold(bytes, len_bytes).await?;
-                let (response, held) = self.delete_range(&who, delete, held).await?;
-                Ok(Response::whole(encode(&response), held))
+                match self.delete_range(&who, delete, held).await {
+                    Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
+                    Err(status) if status == Status::RESPONSE_TOO_LARGE => {
+                        let held =
+                            memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                        Box::pin(self.delete_range_deferred(&who, decode(request)?, held)).await
+                    }
+                    Err(status) => Err(status),
+                }
             }
             "Txn" => {
                 check::encoded_txn(&request, self.settings.max_txn_ops)?;
@@ -117,29 +124,26 @@ impl Api {
                 check::txn(&txn, self.settings.max_txn_ops)?;
                 // An invalid token is reported before a request that is too large.
                 who.principal()?;
-                let only_reads = cost::only_reads(&txn);
-                if !only_reads {
+                if !cost::only_reads(&txn) {
                     check::size(len_bytes, self.settings.max_request_bytes)?;
                 }
                 let bytes = cost::txn_answer(&txn);
-                let txn = if is_read_here(&txn) {
-                    txn
-                } else {
-                    let held = memory.hold(bytes + cost::written(len_bytes), len_bytes).await?;
-                    match self.txn(&who, txn, held).await {
-                        Ok((response, held)) => {
-                            return Ok(Response::whole(encode(&response), held));
-                        }
-                        // Single keys whose values are too large for one step of the engine.
-                        Err(status) if only_reads && status == Status::RESPONSE_TOO_LARGE => {
-                            decode(request)?
-                        }
-                        Err(status) => return Err(status),
+                if is_read_here(&txn) {
+                    let held = memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                    let permit =
+                        self.permit_newest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
+                    return Box::pin(self.read_txn(permit, &txn, held)).await;
+                }
+                let bytes = bytes + cost::written(len_bytes);
+                match self.txn(&who, txn, memory.hold(bytes, len_bytes).await?).await {
+                    Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
+                    Err(status) if status == Status::RESPONSE_TOO_LARGE => {
+                        let held =
+                            memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                        Box::pin(self.txn_deferred(&who, decode(request)?, held)).await
                     }
-                };
-                let held = memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
-                let permit = self.permit_newest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
-                Box::pin(self.read_txn(permit, &txn, held)).await
+                    Err(status) => Err(status),
+                }
             }
             "Compact" => {
                 let compact: pb::CompactionRequest = decode(request)?;
@@ -226,6 +230,15 @@ impl Api {
     ) -> Result<(pb::DeleteRangeResponse, Held), Status> {
         let delete = Request::DeleteRange(delete);
         let permit = self.permit_write(who, &delete).await?;
+        self.ask_delete(permit, delete, held).await
+    }
+
+    pub(super) async fn ask_delete(
+        &self,
+        permit: Permit,
+        delete: Request,
+        held: Held,
+    ) -> Result<(pb::DeleteRangeResponse, Held), Status> {
         let (answer, held) = self.queue.ask_for(permit, delete, held).await?;
         let Answer { revision, reply: Reply::DeleteRange(mut response) } = answer else {
             unreachable!("a deletion is answered as a deletion")
@@ -243,6 +256,15 @@ impl Api {
     ) -> Result<(pb::TxnResponse, Held), Status> {
         let txn = Request::Txn(txn);
         let permit = self.permit_write(who, &txn).await?;
+        self.ask_txn(permit, txn, held).await
+    }
+
+    pub(super) async fn ask_txn(
+        &self,
+        permit: Permit,
+        txn: Request,
+        held: Held,
+    ) -> Result<(pb::TxnResponse, Held), Status> {
         let (answer, held) = self.queue.ask_for(permit, txn, held).await?;
         let Answer { revision, reply: Reply::Txn(mut response) } = answer else {
             unreachable!("a transaction is answered as a transaction")

@@ -5,21 +5,16 @@
 //!
 //! This file only fetches the rows. [`txn`] evaluates the compares and chooses the branch, as for all transactions.
 
-use std::collections::VecDeque;
-use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
 use cored_proto::etcdserverpb as pb;
-use futures_lite::stream;
 use pb::request_op::Request as Op;
 use prost::Message;
-use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
 use super::kv::range_response;
-use super::long::{LongResponse, MESSAGE_BYTES_MAX, Measured, Response, Rows};
+use super::long::{Response, Rows};
 use super::memory::Held;
-use super::request_queue::RequestQueue;
+use super::parts::{Parts, RESPONSE_RANGE};
 use super::status::Status;
 use super::{Api, encode};
 use crate::auth::Permit;
@@ -27,14 +22,6 @@ use crate::keys::Revision;
 use crate::order::Pin;
 use crate::request::{Error, LongRange, RangeReply, Reply, Request};
 use crate::txn::{self, Refusal, Verdict, Verdicts, cost};
-
-/// Short ranges are kept in memory until the answer is sent, up to this size together. The others are read twice, like
-/// long ones.
-const KEPT_BYTES_MAX: usize = 4 << 20;
-
-/// Protobuf field keys: `TxnResponse.responses` and `ResponseOp.response_range`.
-const RESPONSES: u8 = 3 << 3 | WireType::LengthDelimited as u8;
-const RESPONSE_RANGE: u8 = 1 << 3 | WireType::LengthDelimited as u8;
 
 /// Whether a transaction is evaluated here: it only reads, and is serializable or names a range of several keys.
 /// Transactions with a negative revision are refused elsewhere.
@@ -61,21 +48,6 @@ struct At {
     pin: Pin,
 }
 
-/// An encoded answer, in the order in which it is sent.
-#[derive(Default)]
-struct Parts {
-    parts: VecDeque<Part>,
-    len_bytes: u64,
-    /// Bytes of rows in memory.
-    kept_bytes: usize,
-}
-
-enum Part {
-    Bytes(Bytes),
-    /// The rows of a range, which are read again when they are sent.
-    Rows(LongRange),
-}
-
 impl Api {
     /// Answers a transaction that only reads and was checked.
     ///
@@ -98,21 +70,7 @@ impl Api {
             }
             // A compaction has overtaken the transaction.
         };
-        let len_bytes = parts.len_bytes as usize;
-        let mut sending =
-            Sending { queue: Rc::clone(&self.queue), parts: parts.parts, rows: None, held };
-        if len_bytes > KEPT_BYTES_MAX {
-            let pieces = stream::try_unfold(sending, |mut sending| async move {
-                Ok::<_, Status>(sending.next().await?.map(|piece| (piece, sending)))
-            });
-            let len_bytes = len_bytes as u32;
-            return Ok(Response::Long(LongResponse { len_bytes, pieces: Box::pin(pieces) }));
-        }
-        let mut message = BytesMut::with_capacity(len_bytes);
-        while let Some(piece) = sending.next().await? {
-            message.extend_from_slice(&piece);
-        }
-        Ok(Response::whole(message.freeze(), sending.held))
+        parts.respond(&self.queue, held).await
     }
 
     /// Evaluates the transaction; `None` if its revision was compacted meanwhile.
@@ -133,8 +91,8 @@ impl Api {
         let plan = verdicts.choose(txn);
         let succeeded = plan.succeeded();
         let header = Some(self.queue.header(at.revision.0));
-        let mut parts = Parts::default();
-        parts.bytes(encode(&pb::TxnResponse { header, succeeded, responses: Vec::new() }));
+        let mut parts =
+            Parts::of(encode(&pb::TxnResponse { header, succeeded, responses: Vec::new() }));
         for range in plan.operations(txn).into_iter().filter_map(as_range) {
             if range.revision > at.revision.0 {
                 return Err(Error::from(Refusal::FutureRevision).into());
@@ -197,89 +155,20 @@ impl Api {
         parts: &mut Parts,
         held: &mut Held,
     ) -> Result<(), Status> {
-        let (more, count, rows_bytes, rows) = match reply {
-            Reply::Range(RangeReply { kvs, more, count }) => {
-                let len_bytes = kvs.len();
-                let rows = if parts.kept_bytes + len_bytes <= KEPT_BYTES_MAX {
-                    parts.kept_bytes += len_bytes;
-                    Part::Bytes(kvs.freeze())
-                } else {
-                    let request = Arc::new(range.clone());
-                    Part::Rows(LongRange { request, pin, count: Some(count) })
-                };
-                (more, count, len_bytes as u64, rows)
-            }
-            Reply::LongRange(long) => {
-                let mut rows = Rows::with(&self.queue, long.clone(), std::mem::take(held));
-                let Measured { count, more, rows_bytes } = rows.measure(true).await?;
-                *held = rows.into_held();
-                (more, count, rows_bytes, Part::Rows(long))
-            }
-            other => unreachable!("{other:?} answers no range"),
-        };
         // As in etcd, the headers of operations have only a revision.
         let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
-        let head = range_response(header, RangeReply { kvs: BytesMut::new(), more, count });
-        parts.range(&head, rows_bytes, rows);
-        if parts.len_bytes > MESSAGE_BYTES_MAX {
-            return Err(Status::RESPONSE_TOO_LARGE);
-        }
+        let response = match reply {
+            Reply::Range(reply) if parts.can_keep(reply.kvs.len()) => {
+                Parts::of(range_response(header, reply))
+            }
+            Reply::Range(RangeReply { count, .. }) => {
+                let rows = LongRange { request: Arc::new(range.clone()), pin, count: Some(count) };
+                Parts::range(&self.queue, header, rows, held).await?
+            }
+            Reply::LongRange(rows) => Parts::range(&self.queue, header, rows, held).await?,
+            other => unreachable!("{other:?} answers no range"),
+        };
+        parts.add_operation(RESPONSE_RANGE, response);
         Ok(())
-    }
-}
-
-impl Parts {
-    fn bytes(&mut self, bytes: Bytes) {
-        self.len_bytes += bytes.len() as u64;
-        self.parts.push_back(Part::Bytes(bytes));
-    }
-
-    /// Adds the answer to one range: `head` has all fields but the rows.
-    fn range(&mut self, head: &Bytes, rows_bytes: u64, rows: Part) {
-        let range_bytes = head.len() as u64 + rows_bytes;
-        let op_bytes = 1 + encoded_len_varint(range_bytes) as u64 + range_bytes;
-        let mut prefix = BytesMut::with_capacity(22 + head.len());
-        prefix.put_u8(RESPONSES);
-        encode_varint(op_bytes, &mut prefix);
-        prefix.put_u8(RESPONSE_RANGE);
-        encode_varint(range_bytes, &mut prefix);
-        prefix.extend_from_slice(head);
-        self.bytes(prefix.freeze());
-        self.len_bytes += rows_bytes;
-        self.parts.push_back(rows);
-    }
-}
-
-/// An answer that is being sent.
-struct Sending {
-    queue: Rc<RequestQueue>,
-    parts: VecDeque<Part>,
-    /// The range whose rows are being sent. It has the reserved memory meanwhile.
-    rows: Option<Rows>,
-    held: Held,
-}
-
-impl Sending {
-    /// Returns the next bytes of the answer; `None` at its end.
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        loop {
-            if let Some(rows) = &mut self.rows {
-                if let Some(piece) = rows.next().await? {
-                    return Ok(Some(piece));
-                }
-                self.held = self.rows.take().expect("just seen").into_held();
-            }
-            match self.parts.pop_front() {
-                Some(Part::Bytes(bytes)) => {
-                    self.held.taken();
-                    return Ok(Some(bytes));
-                }
-                Some(Part::Rows(range)) => {
-                    let held = std::mem::take(&mut self.held);
-                    self.rows = Some(Rows::with(&self.queue, range, held));
-                }
-                None => return Ok(None),
-            }
-        }
     }
 }

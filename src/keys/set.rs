@@ -64,6 +64,14 @@ impl KeySet {
         parts
     }
 
+    /// Whether any key of `range` is in the set. O(log ranges).
+    #[must_use]
+    pub fn overlaps(&self, range: &KeyRange) -> bool {
+        let next = self.0.range(range.start.clone()..).next();
+        !range.is_empty()
+            && (self.contains(&range.start) || next.is_some_and(|(start, _)| range.contains(start)))
+    }
+
     /// Whether `key` is in the set. O(log ranges).
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {

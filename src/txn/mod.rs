@@ -31,7 +31,7 @@ use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::mvcc::VersionRef;
 
 /// Most bytes of keys and values in the answer to a transaction: it is evaluated in one step, and its whole
-/// answer is in memory. Only ranges have longer answers.
+/// answer is in memory. The API reads larger ones from the history.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// The ranges of a transaction may repeat this many keys; see [`Footprint::repeated_keys`]. A transaction is evaluated

@@ -165,6 +165,61 @@ fn large_rows_are_sorted() {
     assert_eq!((keys.count, keys.more), (18, true));
 }
 
+/// With small values the engine builds the whole response. With large ones, the rows are read afterwards.
+#[test]
+fn a_write_returns_the_same_rows_whatever_their_size() {
+    use pb::request_op::Request as Op;
+    let keys = |key: &'static str, end: &'static str| (Bytes::from(key), Bytes::from(end));
+    let read = |(key, range_end)| pb::RangeRequest { key, range_end, ..Default::default() };
+    let delete = |(key, range_end)| {
+        Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: true })
+    };
+    let write = |key: &'static str| {
+        Op::RequestPut(pb::PutRequest { key: key.into(), prev_kv: true, ..Default::default() })
+    };
+    let txn = |ops: Vec<Op>| pb::TxnRequest {
+        success: ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect(),
+        ..Default::default()
+    };
+    let descending = pb::RangeRequest { sort_order: 2, limit: 3, ..read(keys("a", "z")) };
+    let request = txn(vec![
+        Op::RequestRange(descending),
+        Op::RequestRange(pb::RangeRequest { revision: 3, ..all() }),
+        write("s"),
+        Op::RequestTxn(txn(vec![delete(keys("c", "e")), delete(keys("b", "r"))])),
+        // Between two writes to its keys.
+        Op::RequestRange(read(keys("a", "d"))),
+        delete(keys("a", "")),
+        write("u"),
+        Op::RequestRange(all()),
+    ]);
+    let [small, large] = [1, 1 << 20].map(|len| {
+        let mut world = World::new();
+        ('a'..='t').for_each(|key| _ = put(&mut world, &key.to_string(), &"v".repeat(len)));
+        let mut response: pb::TxnResponse =
+            world.call("etcdserverpb.KV/Txn", &request).expect("ok");
+        shorten_values(&mut response);
+        response
+    });
+    assert_eq!(small, large);
+}
+
+fn shorten_values(response: &mut pb::TxnResponse) {
+    use pb::response_op::Response;
+    for response in response.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
+        let rows = match response {
+            Response::ResponseRange(range) => &mut range.kvs[..],
+            Response::ResponsePut(put) => put.prev_kv.as_mut_slice(),
+            Response::ResponseDeleteRange(delete) => &mut delete.prev_kvs[..],
+            Response::ResponseTxn(nested) => {
+                shorten_values(nested);
+                continue;
+            }
+        };
+        rows.iter_mut().for_each(|row| row.value.truncate(1));
+    }
+}
+
 #[test]
 fn a_transaction_reads_single_keys_of_any_size() {
     let mut world = World::new();
@@ -206,7 +261,7 @@ fn a_serializable_transaction_needs_no_leader() {
 }
 
 #[test]
-fn a_transaction_answers_with_no_more_than_fits_in_memory() {
+fn only_rows_between_two_writes_must_fit_in_memory() {
     let mut world = World::new();
     let value = "v".repeat(1 << 20);
     put(&mut world, "k", &value);
@@ -223,8 +278,15 @@ fn a_transaction_answers_with_no_more_than_fits_in_memory() {
         txn
     };
     let mut call = |txn| world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn);
-    call(writes(15)).expect("it fits");
-    assert_eq!(call(writes(17)), Err(Status::RESPONSE_TOO_LARGE));
+    let between_writes = |count| {
+        let mut txn = writes(count);
+        let put = pb::PutRequest { key: "first".into(), ..Default::default() };
+        txn.success.insert(0, txn_of(pb::request_op::Request::RequestPut(put)).success.remove(0));
+        txn
+    };
+    call(between_writes(15)).expect("it fits");
+    assert_eq!(call(between_writes(17)).err(), Some(Status::RESPONSE_TOO_LARGE));
+    assert_eq!(call(writes(17)).expect("read from the history").responses.len(), 18);
     let answer = call(reads(17)).expect("what only reads is read in slices");
     assert_eq!((answer.succeeded, answer.responses.len()), (true, 17));
 }

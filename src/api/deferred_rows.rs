@@ -1,0 +1,270 @@
+//! Writes whose responses have too many rows for the engine, which builds a response in memory and in one turn.
+//!
+//! The engine rejects such a request and changes nothing. It is then sent again without asking for the rows. When it has
+//! revision R, the rows are read from the history while the client receives them:
+//!
+//! ```text
+//! prev_kv                                          at R − 1, without the keys that earlier operations have deleted
+//! a range that no earlier operation overlaps       at R − 1
+//! a range that no later operation overlaps         at R
+//! ```
+//!
+//! Any other operation sees a state within R, which cannot be read later. The engine still returns its rows.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request as Op;
+use pb::response_op::Response as OpResponse;
+
+use super::guard::Who;
+use super::long::Response;
+use super::memory::Held;
+use super::parts::{
+    KVS, PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
+};
+use super::status::Status;
+use super::{Api, encode};
+use crate::auth::Permit;
+use crate::keys::set::KeySet;
+use crate::keys::{KeyRange, Revision};
+use crate::order::Pin;
+use crate::request::{LongRange, Request};
+
+/// Adds the deferred rows to the response of a write.
+struct Completion<'a> {
+    api: &'a Api,
+    /// The revisions before and after the write. They are equal if it has changed nothing.
+    before: Pin,
+    after: Pin,
+    /// The keys that the operations so far have written.
+    written: KeySet,
+    held: Held,
+}
+
+impl Api {
+    /// Deletes a range with `prev_kv`, which was checked.
+    pub(super) async fn delete_range_deferred(
+        &self,
+        who: &Who,
+        delete: pb::DeleteRangeRequest,
+        held: Held,
+    ) -> Result<Response, Status> {
+        let permit = self.permit_write(who, &Request::DeleteRange(delete.clone())).await?;
+        let _history = self.pin_history().await?;
+        let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+        let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
+        let (response, held) = self.ask_delete(permit, Request::DeleteRange(delete), held).await?;
+        let mut completion = Completion::new(self, response.header, response.deleted > 0, held);
+        let parts = completion.with_previous(encode(&response), PREV_KVS, &keys).await?;
+        parts.respond(&self.queue, completion.held).await
+    }
+
+    /// Runs a transaction that was checked.
+    pub(super) async fn txn_deferred(
+        &self,
+        who: &Who,
+        txn: pb::TxnRequest,
+        held: Held,
+    ) -> Result<Response, Status> {
+        let permit = self.permit_write(who, &Request::Txn(txn.clone())).await?;
+        let mut pins = vec![self.pin_history().await?];
+        let mut sent = txn.clone();
+        for branch in [&mut sent.success, &mut sent.failure] {
+            defer_rows(branch, &mut |at| {
+                self.settings.pins.pin(at).map(|it| pins.push(it)).is_some()
+            });
+        }
+        let (response, held) = self.ask_txn(permit, Request::Txn(sent.clone()), held).await?;
+        let mut completion = Completion::new(self, response.header, has_written(&response), held);
+        let parts = completion.txn(&txn, &sent, response).await?;
+        parts.respond(&self.queue, completion.held).await
+    }
+
+    /// Keeps the current revision and all later ones readable.
+    async fn pin_history(&self) -> Result<Pin, Status> {
+        loop {
+            let revision = self.queue.ask(Permit::MEMBER, Request::Watermark).await?.revision;
+            if let Some(pin) = self.settings.pins.pin(revision) {
+                return Ok(pin);
+            }
+        }
+    }
+}
+
+/// Changes the operations of a branch so that they return no rows that can be read later. It is not known yet which nested
+/// branches run, so all count. `pin` keeps an old revision readable, and returns false if it is compacted.
+fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> bool) {
+    let mut operations = Vec::new();
+    flatten(branch, &mut operations);
+    let mut written = KeySet::default();
+    let mut is_written_later = Vec::new();
+    for operation in operations.iter().rev() {
+        is_written_later.push(written.overlaps(&keys_of(operation)));
+        if !matches!(operation, Op::RequestRange(_)) {
+            written.add(keys_of(operation));
+        }
+    }
+    let (mut written, mut put_keys) = (KeySet::default(), KeySet::default());
+    for (operation, is_written_later) in
+        operations.into_iter().zip(is_written_later.into_iter().rev())
+    {
+        let keys = keys_of(operation);
+        match operation {
+            Op::RequestRange(range) if range.revision > 0 => {
+                range.count_only |= pin(Revision(range.revision));
+            }
+            Op::RequestRange(range) => {
+                range.count_only |= !is_written_later || !written.overlaps(&keys);
+            }
+            Op::RequestPut(put) => {
+                put.prev_kv = false;
+                put_keys.add(keys.clone());
+                written.add(keys);
+            }
+            Op::RequestDeleteRange(delete) => {
+                delete.prev_kv &= put_keys.overlaps(&keys);
+                written.add(keys);
+            }
+            Op::RequestTxn(_) => unreachable!("it was flattened"),
+        }
+    }
+}
+
+fn flatten<'a>(branch: &'a mut [pb::RequestOp], out: &mut Vec<&'a mut Op>) {
+    for operation in branch.iter_mut().filter_map(|op| op.request.as_mut()) {
+        if let Op::RequestTxn(nested) = operation {
+            flatten(&mut nested.success, out);
+            flatten(&mut nested.failure, out);
+        } else {
+            out.push(operation);
+        }
+    }
+}
+
+fn keys_of(operation: &Op) -> KeyRange {
+    match operation {
+        Op::RequestRange(range) => KeyRange::from_request(&range.key, &range.range_end),
+        Op::RequestPut(put) => KeyRange::single(&put.key),
+        Op::RequestDeleteRange(delete) => KeyRange::from_request(&delete.key, &delete.range_end),
+        Op::RequestTxn(_) => unreachable!("its operations have keys"),
+    }
+}
+
+fn has_written(response: &pb::TxnResponse) -> bool {
+    response.responses.iter().any(|op| match &op.response {
+        Some(OpResponse::ResponsePut(_)) => true,
+        Some(OpResponse::ResponseDeleteRange(delete)) => delete.deleted > 0,
+        Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
+        Some(OpResponse::ResponseRange(_)) | None => false,
+    })
+}
+
+impl Completion<'_> {
+    /// For a write with this response header. The history must be pinned since before the write.
+    fn new(
+        api: &Api,
+        header: Option<pb::ResponseHeader>,
+        has_written: bool,
+        held: Held,
+    ) -> Completion<'_> {
+        let after = Revision(header.map_or(0, |header| header.revision));
+        let before = if has_written { after.prev() } else { after };
+        let [before, after] = [before, after].map(|at| Completion::pin(api, at));
+        Completion { api, before, after, written: KeySet::default(), held }
+    }
+
+    fn pin(api: &Api, at: Revision) -> Pin {
+        api.settings.pins.pin(at).expect("this or an older revision is pinned")
+    }
+
+    /// The response to `asked`. The engine has returned `response` for `sent`.
+    async fn txn(
+        &mut self,
+        asked: &pb::TxnRequest,
+        sent: &pb::TxnRequest,
+        mut response: pb::TxnResponse,
+    ) -> Result<Parts, Status> {
+        let responses = std::mem::take(&mut response.responses);
+        let mut parts = Parts::of(encode(&response));
+        let operations = match response.succeeded {
+            true => asked.success.iter().zip(&sent.success),
+            false => asked.failure.iter().zip(&sent.failure),
+        };
+        for ((asked, sent), response) in operations.zip(responses) {
+            let (Some(asked), Some(sent), Some(response)) =
+                (&asked.request, &sent.request, response.response)
+            else {
+                unreachable!("an empty operation is rejected")
+            };
+            let (variant, response) = Box::pin(self.operation(asked, sent, response)).await?;
+            parts.add_operation(variant, response);
+        }
+        Ok(parts)
+    }
+
+    /// As [`Completion::txn`], for one operation. Also returns its key in `ResponseOp`.
+    async fn operation(
+        &mut self,
+        asked: &Op,
+        sent: &Op,
+        response: OpResponse,
+    ) -> Result<(u8, Parts), Status> {
+        let (variant, rows_key, head) = match (asked, sent, response) {
+            (Op::RequestTxn(asked), Op::RequestTxn(sent), OpResponse::ResponseTxn(response)) => {
+                return Ok((RESPONSE_TXN, self.txn(asked, sent, response).await?));
+            }
+            (Op::RequestRange(range), _, OpResponse::ResponseRange(response)) => {
+                let parts = match asked == sent {
+                    true => Parts::of(encode(&response)),
+                    false => self.range(range, &response).await?,
+                };
+                return Ok((RESPONSE_RANGE, parts));
+            }
+            (.., OpResponse::ResponsePut(put)) => (RESPONSE_PUT, KVS, encode(&put)),
+            (.., OpResponse::ResponseDeleteRange(it)) => (RESPONSE_DELETE, PREV_KVS, encode(&it)),
+            _ => unreachable!("each operation has its kind of response"),
+        };
+        let keys = keys_of(asked);
+        let parts = match asked == sent {
+            true => Parts::of(head),
+            false => self.with_previous(head, rows_key, &keys).await?,
+        };
+        self.written.add(keys);
+        Ok((variant, parts))
+    }
+
+    async fn range(
+        &mut self,
+        request: &pb::RangeRequest,
+        counted: &pb::RangeResponse,
+    ) -> Result<Parts, Status> {
+        let keys = KeyRange::from_request(&request.key, &request.range_end);
+        let pin = match request.revision {
+            ..=0 if self.written.overlaps(&keys) => Arc::clone(&self.after),
+            ..=0 => Arc::clone(&self.before),
+            at => Completion::pin(self.api, Revision(at)),
+        };
+        let rows =
+            LongRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };
+        Parts::range(&self.api.queue, counted.header, rows, &mut self.held).await
+    }
+
+    /// `head`, followed by the previous versions of `keys` as fields with `rows_key`.
+    async fn with_previous(
+        &mut self,
+        head: Bytes,
+        rows_key: u8,
+        keys: &KeyRange,
+    ) -> Result<Parts, Status> {
+        let mut parts = Parts::of(head);
+        for KeyRange { start, end } in self.written.outside(keys) {
+            let (key, range_end) = (start.into(), end.unwrap_or_else(|| vec![0]).into());
+            let request = Arc::new(pb::RangeRequest { key, range_end, ..Default::default() });
+            let rows = LongRange { request, pin: Arc::clone(&self.before), count: None };
+            parts.add_rows(&self.api.queue, rows_key, rows, &mut self.held).await?;
+        }
+        Ok(parts)
+    }
+}
