@@ -74,8 +74,9 @@ impl Timer {
 
     pub(super) fn set(&mut self, wait: Duration, cx: &mut Context<'_>) {
         self.0.as_mut().reset(Instant::now() + wait);
-        let registered = self.0.as_mut().poll(cx);
-        debug_assert!(registered.is_pending(), "the timer has just been set");
+        if self.0.as_mut().poll(cx).is_ready() {
+            cx.waker().wake_by_ref();
+        }
     }
 }
 

@@ -80,8 +80,10 @@ impl Timer {
     /// slows down each look at the rings, and wakes the task.
     pub(super) fn set(&mut self, wait: Duration, cx: &mut Context<'_>) {
         self.0.reset(wait);
-        let registered = Pin::new(&mut self.0).poll(cx);
-        debug_assert!(registered.is_pending(), "the timer has just been set");
+        // If the thread was preempted for that long, the timer has expired and is not registered.
+        if Pin::new(&mut self.0).poll(cx).is_ready() {
+            cx.waker().wake_by_ref();
+        }
     }
 }
 

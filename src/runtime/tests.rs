@@ -123,6 +123,21 @@ fn a_timer_goes_off_once_and_when_it_was_set_last() {
 }
 
 #[test]
+fn a_timer_that_expires_while_it_is_set_wakes_the_task() {
+    on_each(|| async {
+        let (mut timer, mut is_set) = (Timer::new(), false);
+        poll_fn(|cx| {
+            if std::mem::replace(&mut is_set, true) {
+                return Poll::Ready(());
+            }
+            timer.set(Duration::ZERO, cx);
+            Poll::Pending
+        })
+        .await;
+    });
+}
+
+#[test]
 fn a_socket_carries_bytes_both_ways_and_ends() {
     on_each(|| async {
         let (mut client, mut stream) = sockets();
