@@ -1,7 +1,7 @@
 //! Parses YAML into the values that etcd sees. It knows nothing about flags.
 //!
-//! etcd reads YAML 1.1 with `go.yaml.in/yaml/v2` and converts it to JSON. The loader of `yaml_rust2` implements YAML 1.2,
-//! so only its parser is used. The differences:
+//! etcd reads YAML 1.1 with `go.yaml.in/yaml/v2` and converts it to JSON. That package and our parser are both ports of
+//! libyaml, so the syntax is the same. This module adds its rules for values:
 //!
 //! ```text
 //! yes, On, n           booleans
@@ -14,8 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use yaml_rust2::parser::{Event, Parser, Tag};
-use yaml_rust2::scanner::TScalarStyle;
+use libyaml_safer::{EventData as Event, Parser, ScalarStyle};
 
 use super::value;
 
@@ -46,7 +45,7 @@ impl Stream {
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub value: Value,
-    /// The parser's ID of the node's anchor; 0 for none.
+    /// The ID of the node's anchor; 0 for none. A name can be used for several anchors.
     anchor: usize,
 }
 
@@ -75,16 +74,22 @@ pub(super) struct Map {
 /// # Errors
 /// The syntax is invalid, or the expanded documents are too large.
 pub(super) fn parse(text: &str) -> Result<Stream, String> {
+    // The parser panics if a block scalar or an escape reaches the end of its input.
+    let text = if text.ends_with('\n') { text.to_owned() } else { format!("{text}\n") };
+    let mut parser = Parser::new();
+    parser.set_input(text.as_bytes());
     let mut loader = Loader {
-        parser: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
+        parser,
         anchors: BTreeMap::new(),
+        anchor_count: 0,
         expanded_bytes: 0,
         stream: Stream::default(),
     };
     loop {
         match loader.next()? {
             Event::StreamEnd => return Ok(loader.stream),
-            Event::StreamStart | Event::DocumentStart | Event::DocumentEnd => {}
+            Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. } => {
+            }
             event => {
                 let document = loader.node(event, 0)?;
                 loader.stream.documents.push(document);
@@ -94,31 +99,34 @@ pub(super) fn parse(text: &str) -> Result<Stream, String> {
 }
 
 struct Loader<'a> {
-    parser: Parser<std::str::Chars<'a>>,
-    anchors: BTreeMap<usize, Value>,
+    parser: Parser<&'a [u8]>,
+    /// The latest complete node with each anchor name.
+    anchors: BTreeMap<String, Node>,
+    anchor_count: usize,
     expanded_bytes: usize,
     stream: Stream,
 }
 
 impl Loader<'_> {
     fn next(&mut self) -> Result<Event, String> {
-        self.parser.next_token().map(|(event, _)| event).map_err(|error| error.to_string())
+        self.parser.parse().map(|event| event.data).map_err(|error| error.to_string())
     }
 
     /// Reads the node that begins with `event`.
     fn node(&mut self, event: Event, depth: usize) -> Result<Node, String> {
         check_depth(depth)?;
         let (value, anchor) = match event {
-            Event::Scalar(text, style, anchor, tag) => (scalar(text, style, tag.as_ref())?, anchor),
-            Event::SequenceStart(anchor, _) => (Value::List(self.list(depth + 1)?), anchor),
-            Event::MappingStart(anchor, _) => (Value::Map(self.map(depth + 1)?), anchor),
-            Event::Alias(anchor) => (self.expand(anchor, depth)?, 0),
+            Event::Scalar { value, style, anchor, tag, .. } => (scalar(value, style, tag)?, anchor),
+            Event::SequenceStart { anchor, .. } => (Value::List(self.list(depth + 1)?), anchor),
+            Event::MappingStart { anchor, .. } => (Value::Map(self.map(depth + 1)?), anchor),
+            Event::Alias { anchor } => (self.expand(&anchor, depth)?, None),
             _ => return Err("did not find expected node content".to_owned()),
         };
-        if anchor != 0 {
-            self.anchors.insert(anchor, value.clone());
-        }
-        Ok(Node { value, anchor })
+        let Some(name) = anchor else { return Ok(Node { value, anchor: 0 }) };
+        self.anchor_count += 1;
+        let node = Node { value, anchor: self.anchor_count };
+        self.anchors.insert(name, node.clone());
+        Ok(node)
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, String> {
@@ -139,9 +147,9 @@ impl Loader<'_> {
             let event = self.next()?;
             let is_merge = match &event {
                 Event::MappingEnd => return Ok(map),
-                Event::Scalar(text, style, _, tag) if text == "<<" => match tag {
-                    Some(tag) => standard(tag).as_deref() == Some("merge"),
-                    None => *style == TScalarStyle::Plain,
+                Event::Scalar { value, style, tag, .. } if value == "<<" => match tag {
+                    Some(tag) => tag.strip_prefix(STANDARD_TAGS) == Some("merge"),
+                    None => *style == ScalarStyle::Plain,
                 },
                 _ => false,
             };
@@ -160,14 +168,14 @@ impl Loader<'_> {
         }
     }
 
-    fn expand(&mut self, anchor: usize, depth: usize) -> Result<Value, String> {
-        // The parser rejects unknown anchors, so a missing one is still being read.
-        let value = self.anchors.get(&anchor).ok_or("anchor value contains itself")?;
+    fn expand(&mut self, name: &str, depth: usize) -> Result<Value, String> {
+        let unknown = || format!("anchor '{name}' is unknown, or its value contains itself");
+        let Node { value, anchor } = self.anchors.get(name).ok_or_else(unknown)?;
         self.expanded_bytes += size_bytes(value, depth)?;
         if self.expanded_bytes > EXPANDED_BYTES_MAX {
             return Err("document contains excessive aliasing".to_owned());
         }
-        self.stream.aliased.insert(anchor);
+        self.stream.aliased.insert(*anchor);
         Ok(value.clone())
     }
 }
@@ -222,18 +230,13 @@ fn key_text(key: Value) -> Result<String, String> {
     }
 }
 
-/// The name of a tag such as `!!str`; `None` for an application's tag.
-fn standard(tag: &Tag) -> Option<String> {
-    format!("{}{}", tag.handle, tag.suffix).strip_prefix(STANDARD_TAGS).map(str::to_owned)
-}
-
 /// Errors leave out the text, which may be a password.
-fn scalar(text: String, style: TScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
+fn scalar(text: String, style: ScalarStyle, tag: Option<String>) -> Result<Value, String> {
     let Some(tag) = tag else {
-        return Ok(if style == TScalarStyle::Plain { plain(&text) } else { Value::Text(text) });
+        return Ok(if style == ScalarStyle::Plain { plain(&text) } else { Value::Text(text) });
     };
-    let tag = standard(tag).unwrap_or_default();
-    match (tag.as_str(), plain(&text)) {
+    let tag = tag.strip_prefix(STANDARD_TAGS).unwrap_or_default();
+    match (tag, plain(&text)) {
         ("null", value @ Value::Null)
         | ("bool", value @ Value::Bool(_))
         | ("int" | "float", value @ Value::Integer(_))

@@ -194,6 +194,8 @@ fn scalars_have_the_types_of_yaml_1_1() {
 fn keys_are_matched_and_overridden_as_in_etcd() {
     for content in [
         "NAME: a",
+        "name:\ta",
+        "name: >-\n  a",
         "\u{feff}name: a",
         "name: b\nname: a",
         "name: a\nName: b",
