@@ -148,7 +148,7 @@ impl Content {
                 (_, Some((flag, priority))) => match text(flag, &node.value) {
                     Ok(text) => self.set(flag, Setting { text, name, priority }),
                     Err(_) if priority == Priority::OldName || UNCHECKED.contains(&flag.name) => {
-                        self.ignore(&name, node, Cause::InvalidKey, None);
+                        self.ignore(&name, node, Cause::InvalidValue, None);
                     }
                     Err(error) => return Err(error),
                 },

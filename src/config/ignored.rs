@@ -28,7 +28,7 @@ pub(super) struct Ignored {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     UnknownKey,
-    InvalidKey,
+    InvalidValue,
     ReplacedKey,
     LaterDocument,
     UnknownVariable,
@@ -41,7 +41,7 @@ impl Cause {
     fn message(self) -> (&'static str, &'static str) {
         match self {
             Cause::UnknownKey => ("unknown key in the configuration file", "key"),
-            Cause::InvalidKey => ("key that etcd does not read has an invalid value", "key"),
+            Cause::InvalidValue => ("invalid value of a setting that etcd ignores", "name"),
             Cause::ReplacedKey => ("key is overridden elsewhere in the configuration file", "key"),
             Cause::LaterDocument => ("only the first YAML document is used", "key"),
             Cause::UnknownVariable => ("unrecognized environment variable", "environment-variable"),

@@ -329,14 +329,17 @@ fn usage(line: &str) -> Stop {
     Stop::Usage(format!("{line}\n{USAGE}"))
 }
 
-/// Reads the environment variables, and returns those without effect. They are sorted, so `CORED_…` is read first and has
-/// priority over `ETCD_…`.
+/// Reads the environment variables, and returns those without effect. `CORED_…` is read first and so has priority over
+/// `ETCD_…`, and both over the old names, which etcd ignores.
 fn variables(
     environment: BTreeMap<String, String>,
     values: &mut Values,
     notes: &mut Vec<Note>,
 ) -> Result<Vec<Ignored>, Error> {
     let mut ignored = Vec::new();
+    let is_old = |variable: &str| variable.starts_with("ETCD_EXPERIMENTAL_");
+    let mut environment = Vec::from_iter(environment);
+    environment.sort_by_key(|(variable, _)| is_old(variable));
     for (variable, value) in environment {
         let Some((prefix @ ("CORED" | "ETCD"), name)) = variable.split_once('_') else { continue };
         let flag = table::find(&name.to_lowercase().replace('_', "-"));
@@ -347,6 +350,9 @@ fn variables(
             Some(_) if value.is_empty() => {}
             Some(flag) if values.is_given(flag.name) => {
                 ignored.push(Ignored { name: variable, value, cause: Cause::ShadowedVariable });
+            }
+            Some(flag) if is_old(&variable) && value::check(flag.form, &value).is_err() => {
+                ignored.push(Ignored { name: variable, value, cause: Cause::InvalidValue });
             }
             Some(flag) => {
                 if let Err(reason) = value::check(flag.form, &value) {

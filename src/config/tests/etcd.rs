@@ -66,6 +66,12 @@ fn names_of_older_releases_are_understood() {
     assert_eq!(interval(&[&format!("--{old}=7s")], &[]), 7);
     assert_eq!(interval(&[&format!("--{old}"), "7s"], &[]), 7);
     assert_eq!(interval(&[], &[("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "7s")]), 7);
+    let variable = "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL";
+    assert_eq!(
+        interval(&[], &[(variable, "7s"), ("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "8s")]),
+        8
+    );
+    assert_eq!(interval(&[], &[(variable, "x")]), 600, "etcd starts, because it ignores this name");
     assert!(with(&["--experimental-initial-corrupt-check"], &[]).is_ok());
     assert_eq!(
         usage(&["--experimental-name=a"]),
