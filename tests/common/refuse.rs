@@ -10,8 +10,9 @@ use libc::{
 };
 
 /// Offsets in the data of a seccomp filter: the number of the system call, and the lower halves of
-/// its second and third argument.
+/// its first three arguments.
 pub(super) const NUMBER: u32 = 0;
+const FIRST: u32 = 16;
 const SECOND: u32 = 16 + 8;
 const THIRD: u32 = 16 + 2 * 8;
 
@@ -45,6 +46,20 @@ pub fn direct_io(command: &mut Command) {
             instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, THIRD),
             instruction(BPF_JMP | BPF_JSET | BPF_K, 0, 1, libc::O_DIRECT as u32),
             fail_with(libc::EINVAL),
+        ],
+    );
+}
+
+/// Rejects IPv6 sockets, like a kernel without IPv6.
+pub fn ipv6(command: &mut Command) {
+    install(
+        command,
+        vec![
+            instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, NUMBER),
+            instruction(BPF_JMP | BPF_JEQ | BPF_K, 0, 3, libc::SYS_socket as u32),
+            instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, FIRST),
+            instruction(BPF_JMP | BPF_JEQ | BPF_K, 0, 1, libc::AF_INET6 as u32),
+            fail_with(libc::EAFNOSUPPORT),
         ],
     );
 }
