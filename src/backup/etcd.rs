@@ -49,7 +49,7 @@ use crate::keys::{LeaseId, Revision};
 use crate::lease::{self, Logged};
 use crate::mvcc::{Position, TOMBSTONE, VersionRef};
 use crate::redo::{Auth, Changes, Control};
-use cored_proto::etcdserverpb::AlarmMember;
+use cored_proto::etcdserverpb::{AlarmMember, Member};
 
 /// The storage version of written backups. etcd 3.6 and 3.7 accept it; older releases do not read it.
 const STORAGE_VERSION: &str = "3.6.0";
@@ -186,6 +186,30 @@ impl<'a> Snapshot<'a> {
         Ok(newest.map_or(Revision::ZERO, |(position, _)| position.0))
     }
 
+    /// The index of the last Raft entry that etcd has applied to the file; 0 if it has recorded none.
+    ///
+    /// # Errors
+    /// An entry is corrupt.
+    pub fn consistent_index(&self) -> Result<u64, Error> {
+        let index = |entry: &Entry<'_>| match entry.key {
+            b"consistent_index" => <[u8; 8]>::try_from(entry.value)
+                .map(u64::from_be_bytes)
+                .map_err(|_| wrong("meta", entry, "not a number")),
+            _ => Ok(0),
+        };
+        Ok(each(&self.database, b"meta", index)?.into_iter().max().unwrap_or(0))
+    }
+
+    /// The membership, including learners.
+    ///
+    /// # Errors
+    /// An entry is corrupt.
+    pub fn members(&self) -> Result<Vec<Member>, Error> {
+        each(&self.database, b"members", |entry| {
+            parse_member(entry.value).ok_or_else(|| wrong("members", entry, "not a member"))
+        })
+    }
+
     /// The bbolt file.
     #[must_use]
     pub fn database(&self) -> &Database<'a> {
@@ -243,6 +267,20 @@ impl<'a> Iterator for Versions<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         Some(self.next_entry()?.map(|(_, version)| version))
     }
+}
+
+/// Parses the JSON in which etcd stores a member. Client URLs are left out.
+#[must_use]
+pub fn parse_member(json: &[u8]) -> Option<Member> {
+    let json: serde_json::Value = serde_json::from_slice(json).ok()?;
+    let urls = json["peerURLs"].as_array().into_iter().flatten();
+    Some(Member {
+        id: json["id"].as_u64()?,
+        name: json["name"].as_str().unwrap_or_default().to_owned(),
+        peer_ur_ls: urls.map(|url| url.as_str().map(str::to_owned)).collect::<Option<_>>()?,
+        client_ur_ls: Vec::new(),
+        is_learner: json["isLearner"] == true,
+    })
 }
 
 fn wrong(bucket: &'static str, entry: &Entry<'_>, why: &'static str) -> Error {

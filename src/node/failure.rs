@@ -134,6 +134,20 @@ pub enum Failure {
         /// What is wrong with it.
         why: String,
     },
+    /// The directory has data of etcd that cannot be converted safely.
+    #[error(
+        "{path} has data of etcd that cored cannot convert: {why}. Nothing was changed. To move the data: start etcd, stop \
+         its clients, run `etcdctl snapshot save etcd.snap` once, and stop all members. Then run on each, with its own \
+         name and URL: {commands}"
+    )]
+    Etcd {
+        /// The data directory.
+        path: PathBuf,
+        /// The reason.
+        why: String,
+        /// Shell commands that restore the snapshot in its place.
+        commands: String,
+    },
     /// Release 0.1 or 0.2 wrote the directory.
     #[error(
         "{path} has data of cored 0.1 or 0.2, which this release cannot open. Nothing was changed. Start the old release \
@@ -288,7 +302,7 @@ impl Failure {
             Failure::Listen { .. } => 12,
             Failure::Locked { .. } => 13,
             Failure::Directory { .. } => 14,
-            Failure::NotOurs { .. } | Failure::EarlierLogs { .. } => 15,
+            Failure::NotOurs { .. } | Failure::EarlierLogs { .. } | Failure::Etcd { .. } => 15,
             Failure::NewerFormat { .. } | Failure::NewerRecord { .. } | Failure::Preview { .. } => {
                 16
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{Failure, bootstrap, discovery};
 use crate::config::Config;
 use crate::follow::{self, Asks, Source};
-use crate::storage::data_dir::{read_identity, reject_foreign};
+use crate::storage::data_dir::read_identity;
 
 /// At the first start of the first member: makes its data directory.
 ///
@@ -16,7 +16,6 @@ use crate::storage::data_dir::{read_identity, reject_foreign};
 pub(super) fn copy(config: &Config) -> Result<(), Failure> {
     let Some(service) = config.follow.as_deref().filter(|_| !config.joins) else { return Ok(()) };
     let is_first = config.initial_cluster.first().is_some_and(|(name, _)| *name == config.name);
-    reject_foreign(config)?;
     if !is_first || config.data_dir.is_dir() && read_identity(&config.member_dir())?.is_some() {
         return Ok(());
     }

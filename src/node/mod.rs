@@ -74,6 +74,7 @@ use crate::runtime::{self, Driver};
 use crate::storage::background::{self, Background, Replaced};
 use crate::storage::checkpoints::Checkpoints;
 use crate::storage::checkpoints::copy::{MADE_WITHIN, Outgoing};
+use crate::storage::convert::convert;
 use crate::storage::data_dir::{DataDirectory, Identity};
 use crate::storage::disk_reserve::DiskReserve;
 use crate::storage::logs::{self, Logs};
@@ -123,6 +124,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     // at once.
     let listeners = listen::listeners(&config)?;
     let issuer = Arc::new(login::issuer(&config)?);
+    convert(&config)?;
     following::copy(&config)?;
     let data_dir = DataDirectory::open(&config)?;
     let tls = listen::tls(&config)?;

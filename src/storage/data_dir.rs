@@ -116,7 +116,7 @@ pub(crate) struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Opens the data directory, and makes it (mode 0700) if it is missing. A new one gets
+    /// Opens the data directory, after [`convert`](super::convert::convert), and makes it (mode 0700) if it is missing. A new one gets
     /// `--lanes` lanes. Without that flag a single member gets one lane for each core, at most
     /// [`LANES_DEFAULT_MAX`].
     ///
@@ -162,10 +162,9 @@ impl DataDirectory {
     /// Makes and locks a data directory that has no identity until [`DataDirectory::write`] gives it one.
     ///
     /// # Errors
-    /// [`Failure::Cluster`], [`Failure::Locked`], [`Failure::Directory`].
-    pub(crate) fn create(config: &Config) -> Result<DataDirectory, Failure> {
-        let found = (bootstrap::members(config)?, None);
-        let identity = identity(config, found)?;
+    /// [`Failure::Locked`], [`Failure::Directory`].
+    pub(crate) fn create(config: &Config, members: Members) -> Result<DataDirectory, Failure> {
+        let identity = identity(config, (members, None))?;
         let (path, lock) = make(config)?;
         Ok(DataDirectory { path, identity, _lock: lock })
     }
@@ -329,26 +328,17 @@ pub(super) fn has_etcd_db(member: &Path) -> bool {
     read.is_ok() && start != DB_PLACEHOLDER.as_bytes()
 }
 
-/// Rejects a directory with data that a start would ignore or overwrite. Changes nothing.
-///
-/// # Errors
-/// [`Failure::Preview`], [`Failure::NotOurs`].
-pub(crate) fn reject_foreign(config: &Config) -> Result<(), Failure> {
-    let path = member_dir(&config.data_dir)?;
-    let why = if has_etcd_db(&path) {
-        "it holds data of etcd; coredctl snapshot restore takes a backup of it"
-    } else if path.join(checkpoints::DIRECTORY).exists() && !path.join(IDENTITY).exists() {
-        "it has a checkpoint and no identity"
-    } else {
-        return Ok(());
-    };
-    Err(Failure::NotOurs { path, why: why.into() })
+/// Replaces the file [`DB`] in the directory `member` atomically.
+pub(super) fn write_placeholder(member: &Path) -> io::Result<()> {
+    files::replace(&member.join(DB), &member.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
 }
 
 /// Creates the directory `member` with the file [`DB`], if they are missing, and locks it.
 fn make(config: &Config) -> Result<(PathBuf, FileLock), Failure> {
-    reject_foreign(config)?;
-    let (data_dir, path) = (&config.data_dir, config.member_dir());
+    let (data_dir, path) = (&config.data_dir, member_dir(&config.data_dir)?);
+    if path.join(checkpoints::DIRECTORY).exists() && !path.join(IDENTITY).exists() {
+        return Err(Failure::NotOurs { path, why: "it has a checkpoint and no identity".into() });
+    }
     let mode = fs::metadata(data_dir).map_or(0, |found| found.permissions().mode() & 0o777);
     if mode & 0o077 != 0 {
         let (path, mode) = (data_dir.display(), format!("{mode:o}"));
@@ -358,8 +348,7 @@ fn make(config: &Config) -> Result<(PathBuf, FileLock), Failure> {
     files::make_directory(&path.join(SNAP)).map_err(failed)?;
     let lock = lock(&path)?;
     if !path.join(DB).exists() {
-        files::replace(&path.join(DB), &path.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
-            .map_err(failed)?;
+        write_placeholder(&path).map_err(failed)?;
     }
     Ok((path, lock))
 }

@@ -9,7 +9,7 @@
 //! disk_reserve   disk space for a full disk             files    atomic and durable changes of files
 //!
 //! verify, dump   check and print the directory of a member that is stopped
-//! restore        makes a directory from a backup
+//! restore        makes a directory from a backup     convert  makes one from etcd's
 //! ```
 //!
 //! Who reads what at a start is in [`node::run`](crate::node::run).
@@ -17,6 +17,7 @@
 pub(crate) mod background;
 pub(crate) mod backups;
 pub(crate) mod checkpoints;
+pub(crate) mod convert;
 pub(crate) mod data_dir;
 pub(crate) mod disk_reserve;
 pub mod dump;

@@ -15,12 +15,13 @@ use super::checkpoints::{DIRECTORY, block_file, manifest_file};
 use super::data_dir::{DataDirectory, IDENTITY};
 use super::files::{DIRECTORY_MODE, FILE_MODE, make_directory, sync_directory};
 use crate::checkpoint::{ALIGN_BYTES, Manifest};
+use crate::cluster::Members;
 use crate::config::Config;
 use crate::keys::Revision;
 use crate::lane::Cut;
 use crate::mvcc::base::BlockRef;
 use crate::mvcc::build::Sink;
-use crate::node::Failure;
+use crate::node::{Failure, bootstrap};
 use crate::redo::{self, Record};
 use crate::release::Release;
 
@@ -75,12 +76,22 @@ pub fn restore<E: From<Failure>>(
     beginning: Beginning,
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
 ) -> Result<Restored, E> {
-    let existed = config.data_dir.is_dir();
     let mut of_backup = config.clone();
     if let Some(hash) = beginning.hash() {
         of_backup.cluster_token += &format!("\0{hash:016x}");
     }
-    let mut data_dir = DataDirectory::create(&of_backup)?;
+    restore_as(config, bootstrap::members(&of_backup).map_err(Failure::from)?, beginning, fill)
+}
+
+/// As [`restore`], with these members and IDs instead of those of the flags and the mark.
+pub(super) fn restore_as<E: From<Failure>>(
+    config: &Config,
+    members: Members,
+    beginning: Beginning,
+    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
+) -> Result<Restored, E> {
+    let existed = config.data_dir.is_dir();
+    let mut data_dir = DataDirectory::create(config, members)?;
     let directory = data_dir.path().join(DIRECTORY);
     if directory.exists() || data_dir.path().join(IDENTITY).exists() {
         let (path, source) = (data_dir.path().to_owned(), io::ErrorKind::AlreadyExists.into());

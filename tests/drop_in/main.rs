@@ -28,6 +28,7 @@ macro_rules! on_both {
 mod common;
 
 mod configs;
+mod runbooks;
 
 use std::path::PathBuf;
 

@@ -117,15 +117,11 @@ fn other_files_in_the_data_directory_are_ignored() {
 
 #[test]
 fn data_that_a_start_would_ignore_is_rejected() {
-    for name in [DB, "checkpoint/000000000001.manifest"] {
-        let directory = temporary();
-        let member = directory.path().join(MEMBER_DIR);
-        let file = member.join(name);
-        fs::create_dir_all(file.parent().expect("a parent")).expect("made");
-        fs::write(file, "data").expect("written");
-        assert_eq!(open(directory.path(), &[]).expect_err("not empty").code(), 15);
-        assert_eq!(fs::read_dir(member).expect("readable").count(), 1, "nothing was added");
-    }
+    let directory = temporary();
+    let member = directory.path().join(MEMBER_DIR);
+    fs::create_dir_all(member.join(checkpoints::DIRECTORY)).expect("made");
+    assert_eq!(open(directory.path(), &[]).expect_err("no identity").code(), 15);
+    assert_eq!(fs::read_dir(member).expect("readable").count(), 1, "nothing was added");
 
     let directory = temporary();
     drop(open(directory.path(), &[]).expect("new"));

@@ -1,0 +1,207 @@
+//! Converts a data directory of etcd in place, before a start opens it. [`source`] decides whether that is safe.
+//!
+//! ```text
+//! prepare   restore snap/db into member/converting/; link it as snap/etcd-original/db
+//! commit    replace snap/db by the placeholder, atomically
+//! finish    move etcd's other files of snap/ and of the WAL directory into etcd-original/ there;
+//!           move checkpoint and identity into member/; remove member/converting/
+//! ```
+//!
+//! Before the commit, etcd can still start, so a start after a crash prepares again. After it, etcd cannot start, and a
+//! start after a crash only finishes. No existing directory is renamed: each may be a mount point or a symbolic link.
+
+mod source;
+#[cfg(test)]
+mod tests;
+mod wal;
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::data_dir::{self, DB, IDENTITY, SNAP};
+use super::restore::{Beginning, restore_as};
+use super::{checkpoints, files};
+use crate::backup::etcd::Snapshot;
+use crate::config::{Config, MEMBER_DIR, Url, WAL_DIR};
+use crate::mvcc::build::Builder;
+use crate::node::Failure;
+use source::Source;
+
+/// A data directory in `member`, in which the new files are built.
+const STAGING: &str = "converting";
+
+/// The subdirectory of `snap` and of the WAL directory that keeps etcd's files.
+const ORIGINAL: &str = "etcd-original";
+
+/// Converts the data directory if it is etcd's, or finishes an interrupted conversion.
+///
+/// # Errors
+/// - [`Failure::Etcd`] if it has data of etcd that cannot be converted; [`Failure::Locked`] while etcd runs on it;
+///   [`Failure::Preview`]. Nothing has changed then.
+/// - [`Failure::Directory`]. The next call continues.
+pub(crate) fn convert(config: &Config) -> Result<(), Failure> {
+    let member = data_dir::member_dir(&config.data_dir)?;
+    let staging = member.join(STAGING);
+    if data_dir::has_etcd_db(&member) {
+        let source = Source::lock(config)?;
+        prepare(config, &source).inspect_err(|_| {
+            // Only the first error is reported.
+            let _ = fs::remove_dir_all(&staging);
+        })?;
+        let _lock = data_dir::lock(&member)?;
+        data_dir::write_placeholder(&member).map_err(failed(&member))?;
+        finish(config)
+    } else if staging.exists() && member.join(DB).exists() {
+        let _lock = data_dir::lock(&member)?;
+        finish(config)
+    } else if wal::segments(&config.wal_dir).map_err(failed(&config.wal_dir))?.is_empty() {
+        Ok(())
+    } else {
+        let wal_dir = config.wal_dir.display();
+        Err(rejected(config, format!("{wal_dir} has a WAL of etcd, but {DB} is not its database")))
+    }
+}
+
+fn prepare(config: &Config, source: &Source) -> Result<(), Failure> {
+    let corrupt = |error| rejected(config, format!("{DB}: {error}"));
+    let snapshot = Snapshot::open(source.db()).map_err(corrupt)?;
+    let members = source.members(&snapshot, config)?;
+    let (member, backup) = (config.member_dir(), &snapshot.backup);
+    tracing::info!(revision = backup.revision.0, "converting the data directory of etcd");
+    let mut by_key = snapshot.by_key().map_err(corrupt)?;
+
+    let staging = member.join(STAGING);
+    unless_missing(fs::remove_dir_all(&staging)).map_err(failed(&staging))?;
+    let staged =
+        Config { data_dir: staging.clone(), wal_dir: staging.join(WAL_DIR), ..config.clone() };
+    let (at, compacted) = (backup.revision, backup.control.compacted);
+    let beginning = Beginning { at, compacted, control: backup.records(), mark: None };
+    restore_as(&staged, members, beginning, |blocks| {
+        let mut builder = Builder::new(blocks, compacted);
+        let mut versions = Vec::new();
+        while let Some(key) = by_key.next_into(&mut versions) {
+            builder.add(key, &versions).map_err(failed(&staging))?;
+        }
+        builder.finish().map_err(failed(&staging))
+    })?;
+    let original = member.join(SNAP).join(ORIGINAL);
+    keep_db(&member.join(DB), &original).map_err(failed(&original))
+}
+
+/// Gives the database a second name in the directory `original`, or copies it if the file system has no hard links.
+fn keep_db(db: &Path, original: &Path) -> io::Result<()> {
+    let kept = original.join("db");
+    files::make_directory(original)?;
+    files::step()?;
+    unless_missing(fs::remove_file(&kept))?;
+    if fs::hard_link(db, &kept).is_err() {
+        fs::copy(db, &kept)?;
+    }
+    File::open(&kept)?.sync_all()?;
+    files::sync_directory(original)
+}
+
+/// Idempotent.
+fn finish(config: &Config) -> Result<(), Failure> {
+    let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
+    let (snap, staging) = (member.join(SNAP), member.join(STAGING));
+    let steps = || {
+        set_aside(&snap, |name| name != "db" && name != ORIGINAL)?;
+        set_aside(wal_dir, wal::is_etcd_file)?;
+        for name in [checkpoints::DIRECTORY, IDENTITY] {
+            unless_missing(move_into(&member, &staging.join(MEMBER_DIR).join(name)))?;
+        }
+        tracing::warn!(
+            go_back = way_back(config),
+            "converted the data directory of etcd. Its files are kept in {} and {}; remove these when you no longer need \
+             them. To go back to etcd with the data of this moment, stop cored and run the commands in go-back. To keep \
+             later writes, restore a snapshot with etcdutl instead",
+            snap.join(ORIGINAL).display(),
+            wal_dir.join(ORIGINAL).display(),
+        );
+        files::step()?;
+        fs::remove_dir_all(&staging)?;
+        files::sync_directory(&member)
+    };
+    steps().map_err(failed(&member))
+}
+
+/// Moves the entries of a directory that are etcd's into its subdirectory [`ORIGINAL`].
+fn set_aside(directory: &Path, is_etcds: impl Fn(&str) -> bool) -> io::Result<()> {
+    let original = directory.join(ORIGINAL);
+    files::make_directory(&original)?;
+    let mut etcds = names(directory)?.into_iter().filter(|name| is_etcds(name));
+    etcds.try_for_each(|name| move_into(&original, &directory.join(name)))
+}
+
+/// Renames durably.
+fn move_into(directory: &Path, path: &Path) -> io::Result<()> {
+    files::step()?;
+    fs::rename(path, directory.join(path.file_name().expect("a name was joined")))?;
+    files::sync_directory(directory)?;
+    files::sync_directory(path.parent().expect("a name was joined"))
+}
+
+/// The sorted names in a directory; none if it is missing.
+fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    if directory.is_dir() {
+        for entry in fs::read_dir(directory)? {
+            names.extend(entry?.file_name().into_string());
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
+    let path = path.to_owned();
+    move |source| Failure::Directory { path, source }
+}
+
+/// Shell commands that undo a conversion, even if cored has not created its logs. The database comes last, so etcd cannot start earlier.
+fn way_back(config: &Config) -> String {
+    let (member, wal) = (quoted(config.member_dir()), quoted(&config.wal_dir));
+    let checkpoint = checkpoints::DIRECTORY;
+    format!(
+        "mkdir {member}.cored && mv {member}/{IDENTITY} {member}/{checkpoint} {member}.cored && \
+         find {wal}/ -maxdepth 1 -name '*.wal' -exec mv {{}} {member}.cored ';' && \
+         mv {wal}/{ORIGINAL}/* {wal} && mv -f {member}/{SNAP}/{ORIGINAL}/* {member}/{SNAP} && \
+         rmdir {wal}/{ORIGINAL} {member}/{SNAP}/{ORIGINAL}"
+    )
+}
+
+/// The error for a directory that is not converted, with the commands that move its data by way of a snapshot.
+fn rejected(config: &Config, why: String) -> Failure {
+    let list = |urls: &[Url], prefix: &str| {
+        urls.iter().map(|url| format!("{prefix}{url}")).collect::<Vec<_>>().join(",")
+    };
+    let cluster = config.initial_cluster.iter().map(|(name, urls)| list(urls, &format!("{name}=")));
+    let (data, wal) = (quoted(&config.data_dir), quoted(&config.wal_dir));
+    let mut commands = format!(
+        "coredctl snapshot restore etcd.snap --data-dir {data}/restored --name {} --initial-cluster {} \
+         --initial-advertise-peer-urls {} && mv {data}/member {data}/member.etcd && mv {data}/restored/member {data}",
+        quoted(&config.name),
+        quoted(cluster.collect::<Vec<_>>().join(",")),
+        quoted(list(&config.advertise_peer_urls, "")),
+    );
+    if !config.wal_dir.starts_with(config.member_dir()) {
+        commands += &format!(" && mv {wal}/* {data}/member.etcd");
+    }
+    Failure::Etcd { path: config.data_dir.clone(), why, commands }
+}
+
+/// A word for the shell.
+fn quoted(word: impl Into<PathBuf>) -> String {
+    let word = word.into().display().to_string();
+    match word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-=:,".contains(it)) {
+        true => word,
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}

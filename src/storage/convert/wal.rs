@@ -1,0 +1,256 @@
+//! Reads the end of a WAL of etcd 3.4 to 3.7, to compare it with the database. It does not apply entries. The format is
+//! that of etcd's `server/storage/wal`:
+//!
+//! ```text
+//! file      SEQUENCE-INDEX.wal, each 16 hexadecimal digits; INDEX is that of the first entry
+//! offset  size  field
+//!      0     7  len       little-endian; 0 after the last record, and then zeros until the end of the file
+//!      7     1  padding   0, or 0x80 plus the number of bytes after the record
+//!      8   len  record    walpb.Record; its crc is the CRC-32C of the data of all records so far
+//! ```
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf as _, Bytes};
+use cored_proto::etcdserverpb as pb;
+use prost::Message;
+
+use crate::backup::etcd::parse_member;
+
+/// A file of the WAL.
+pub(super) struct Segment {
+    path: PathBuf,
+    sequence: u64,
+    first_index: u64,
+}
+
+/// What the WAL tells about the member.
+#[derive(Default)]
+pub(super) struct Log {
+    pub member: u64,
+    pub cluster: u64,
+    /// Index of the last entry or Raft snapshot.
+    pub last_index: u64,
+    /// The first index above the database's that may change data or members.
+    pub first_unapplied: Option<u64>,
+    snapshot_index: u64,
+    /// The members that entries 1, 2 … of term 1 add.
+    initial_members: Vec<pb::Member>,
+}
+
+/// The files of etcd's WAL in a directory, oldest first.
+pub(super) fn segments(directory: &Path) -> io::Result<Vec<Segment>> {
+    let segment = |name: String| {
+        let (sequence, first_index) = parse_name(&name)?;
+        Some(Segment { path: directory.join(name), sequence, first_index })
+    };
+    Ok(super::names(directory)?.into_iter().filter_map(segment).collect())
+}
+
+/// Whether etcd creates a file with this name in its WAL directory: a segment, its copy from a repair, or the next one.
+pub(super) fn is_etcd_file(name: &str) -> bool {
+    parse_name(name.trim_end_matches(".broken")).is_some() || matches!(name, "0.tmp" | "1.tmp")
+}
+
+fn parse_name(name: &str) -> Option<(u64, u64)> {
+    let number = |text: &str| u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
+    let (sequence, index) = name.strip_suffix(".wal")?.split_once('-')?;
+    Some((number(sequence)?, number(index)?))
+}
+
+impl Segment {
+    /// Whether a process holds etcd's lock (`F_OFD_SETLK`) on the file.
+    pub(super) fn is_locked(&self) -> io::Result<bool> {
+        let file = File::open(&self.path)?;
+        // SAFETY: zeros are valid for the struct, and mean the whole file.
+        let mut lock: libc::flock = unsafe { std::mem::zeroed() };
+        lock.l_type = libc::F_WRLCK as libc::c_short;
+        // SAFETY: the call reads and writes only `lock`, and the descriptor is open.
+        if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_GETLK, &raw mut lock) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(lock.l_type != libc::F_UNLCK as libc::c_short)
+    }
+}
+
+/// Reads all segments that can have entries above index `applied`; usually only the last one. Needs memory for one segment.
+///
+/// # Errors
+/// [`io::ErrorKind::InvalidData`] if a segment is missing or corrupt, or if the last record is torn.
+pub(super) fn read(segments: &[Segment], applied: u64) -> io::Result<Log> {
+    let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
+    let first = segments.iter().rposition(|it| it.first_index.saturating_sub(1) <= applied);
+    let needed = first.map(|first| &segments[first..]);
+    let needed = needed
+        .filter(|needed| {
+            needed.windows(2).all(|two| two[1].sequence.abs_diff(two[0].sequence) == 1)
+        })
+        .ok_or_else(|| invalid(format!("files with entries after {applied} are missing")))?;
+    let mut log = Log { last_index: needed[0].first_index.saturating_sub(1), ..Log::default() };
+    let mut crc = None;
+    for segment in needed {
+        let mut rest = Bytes::from(fs::read(&segment.path)?);
+        let len = rest.len();
+        while !is_zeros(&rest) {
+            let (path, at) = (segment.path.display(), len - rest.len());
+            next_record(&mut rest, &mut crc)
+                .and_then(|record| log.add(record, applied))
+                .ok_or_else(|| invalid(format!("{path} is torn or corrupt at byte {at}")))?;
+        }
+    }
+    if log.member == 0 {
+        return Err(invalid("it names no member".to_owned()));
+    }
+    Ok(log)
+}
+
+fn is_zeros(bytes: &[u8]) -> bool {
+    const ZEROS: &[u8] = &[0; 4096];
+    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
+}
+
+/// `crc` is the checksum so far. Each segment begins with a record that has only that.
+fn next_record(rest: &mut Bytes, crc: &mut Option<u32>) -> Option<Record> {
+    let frame = rest.try_get_u64_le().ok()?;
+    let (len, padding) = (((frame << 8) >> 8) as usize, ((frame >> 56) & 7) as usize);
+    let padded = (len + padding <= rest.len()).then(|| rest.split_to(len + padding))?;
+    let record = Record::decode(padded.slice(..len)).ok()?;
+    let expected = match record.kind {
+        CRC => crc.unwrap_or(record.crc),
+        _ => crc32c::crc32c_append((*crc)?, &record.data),
+    };
+    *crc = Some(expected);
+    (record.crc == expected).then_some(record)
+}
+
+impl Log {
+    /// The members, if the WAL is as `etcdutl snapshot restore` writes it: an entry for each member, and a snapshot of these.
+    pub(super) fn restored_members(&self) -> Option<&[pb::Member]> {
+        let count = self.initial_members.len() as u64;
+        let has_own = self.initial_members.iter().any(|member| member.id == self.member);
+        (has_own && self.last_index == count && self.snapshot_index == count)
+            .then_some(self.initial_members.as_slice())
+    }
+
+    /// `None` if the record is invalid.
+    fn add(&mut self, record: Record, applied: u64) -> Option<()> {
+        match record.kind {
+            METADATA => {
+                let metadata = Metadata::decode(record.data).ok()?;
+                (self.member, self.cluster) = (metadata.member, metadata.cluster);
+            }
+            ENTRY => self.add_entry(Entry::decode(record.data).ok()?, applied)?,
+            SNAPSHOT => {
+                self.snapshot_index = Snapshot::decode(record.data).ok()?.index;
+                if self.snapshot_index > self.last_index.max(applied) {
+                    self.first_unapplied.get_or_insert(self.snapshot_index);
+                }
+                self.last_index = self.last_index.max(self.snapshot_index);
+            }
+            STATE | CRC => {}
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn add_entry(&mut self, entry: Entry, applied: u64) -> Option<()> {
+        // An entry overwrites those with the same or a higher index.
+        self.last_index = entry.index;
+        self.first_unapplied.take_if(|first| *first >= entry.index);
+        // etcd 3.4 saves its consistent index only with writes, so some entries without data may be above it.
+        let has_no_effect = if entry.kind == NORMAL {
+            let is_internal = |it: V2Request| {
+                it.method == "QGET" || it.method == "PUT" && it.path.starts_with("/0/")
+            };
+            entry.data.is_empty() || V2Request::decode(entry.data).is_ok_and(is_internal)
+        } else {
+            let change = ConfChange::decode(entry.data).ok()?;
+            let is_next = entry.index == self.initial_members.len() as u64 + 1;
+            if change.kind == ADD_NODE && entry.term == 1 && is_next {
+                self.initial_members.push(parse_member(&change.context)?);
+            }
+            change.kind == ADD_NODE && change.node == self.member
+        };
+        if entry.index > applied && !has_no_effect {
+            self.first_unapplied.get_or_insert(entry.index);
+        }
+        Some(())
+    }
+}
+
+/// The kinds of a [`Record`].
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+const STATE: i64 = 3;
+const CRC: i64 = 4;
+const SNAPSHOT: i64 = 5;
+
+/// The kind of an [`Entry`] with a request. The others have a [`ConfChange`].
+const NORMAL: i32 = 0;
+
+/// The kind of a [`ConfChange`] that adds a voter.
+const ADD_NODE: i32 = 0;
+
+/// `walpb.Record`
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(uint32, tag = "2")]
+    crc: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+/// `etcdserverpb.Metadata`
+#[derive(Message)]
+struct Metadata {
+    #[prost(uint64, tag = "1")]
+    member: u64,
+    #[prost(uint64, tag = "2")]
+    cluster: u64,
+}
+
+/// `walpb.Snapshot`
+#[derive(Message)]
+struct Snapshot {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+}
+
+/// `raftpb.Entry` of etcd, whose tags differ from those of raft-rs.
+#[derive(Message)]
+struct Entry {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    data: Bytes,
+}
+
+/// `raftpb.ConfChange`; its context is the member as JSON.
+#[derive(Message)]
+struct ConfChange {
+    #[prost(int32, tag = "2")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    node: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    context: Bytes,
+}
+
+/// `etcdserverpb.Request` of the v2 API. etcd 3.4 logs a `QGET` for `/health`, and a `PUT` below `/0/` for its client URLs
+/// and its version.
+#[derive(Message)]
+struct V2Request {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(string, tag = "3")]
+    path: String,
+}
