@@ -1,18 +1,12 @@
-# cored as the etcd of a control plane that kubeadm made, with kubeadm's flags, certificates and probes.
+# The manifest that kubeadm 1.34 generates for node1 at 10.0.0.1, abridged, if its ClusterConfiguration has
 #
-# It is the member of a control plane with one node, node1 at 10.0.0.1: replace name, address and image. With more
-# nodes, --initial-cluster lists all of them. cored does not read etcd's data directory. To move a control plane, stop
-# the API server, and convert a backup of etcd:
+#   etcd:
+#     local:
+#       imageRepository: registry.example
+#       imageTag: 0.3.0-root
 #
-#   mv /etc/kubernetes/manifests/kube-apiserver.yaml /root/
-#   etcdctl snapshot save etcd.snap           # with --endpoints, --cacert, --cert and --key as in the old manifest
-#   coredctl snapshot restore etcd.snap --data-dir /var/lib/cored --name node1 \
-#     --initial-cluster node1=https://10.0.0.1:2380 --initial-advertise-peer-urls https://10.0.0.1:2380
-#   mv /etc/kubernetes/manifests/etcd.yaml /root/
-#   cp static-pod.yaml /etc/kubernetes/manifests/etcd.yaml
-#   mv /root/kube-apiserver.yaml /etc/kubernetes/manifests/
-#
-# `kubeadm upgrade apply` would write etcd's manifest again: give it --etcd-upgrade=false.
+# Do not install this file: `kubeadm upgrade` writes the manifest again from the ClusterConfiguration. The move from etcd
+# changes the image there and in your manifest, and keeps the directory /var/lib/etcd. ../README.md has the steps.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -26,19 +20,16 @@ spec:
   hostNetwork: true
   priorityClassName: system-node-critical
   securityContext:
-    # kubeadm's keys belong to root.
-    runAsUser: 0
-    runAsGroup: 0
-    # This profile forbids io_uring. README.md says how to allow it.
+    # This profile forbids io_uring. ../README.md says how to allow it.
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: etcd
-      image: registry.example/cored:latest
+      image: registry.example/etcd:0.3.0-root
       imagePullPolicy: IfNotPresent
       command:
-        - cored
+        - etcd
         - --name=node1
-        - --data-dir=/var/lib/cored
+        - --data-dir=/var/lib/etcd
         - --initial-cluster=node1=https://10.0.0.1:2380
         - --initial-advertise-peer-urls=https://10.0.0.1:2380
         - --listen-peer-urls=https://10.0.0.1:2380
@@ -53,21 +44,16 @@ spec:
         - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
         - --client-cert-auth=true
         - --listen-metrics-urls=http://127.0.0.1:2381
-        - --watch-progress-notify-interval=5s
-        - --feature-gates=InitialCorruptCheck=true
-        # kubeadm's, without effect in cored.
+        - --experimental-watch-progress-notify-interval=5s
+        - --experimental-initial-corrupt-check=true
         - --snapshot-count=10000
-        # Not kubeadm's. By default cored uses all CPUs of the node, which it shares with the API server.
-        - --cores=2
       resources:
         requests: { cpu: 100m, memory: 100Mi }
-      # kubeadm asks /readyz here. But a member without the others is not ready, and a restart would not help it. An hour
-      # is enough for any start that reads its logs.
       startupProbe:
-        httpGet: { host: 127.0.0.1, port: 2381, path: /livez }
+        httpGet: { host: 127.0.0.1, port: 2381, path: /readyz }
         periodSeconds: 10
         timeoutSeconds: 15
-        failureThreshold: 360
+        failureThreshold: 24
       livenessProbe:
         httpGet: { host: 127.0.0.1, port: 2381, path: /livez }
         periodSeconds: 10
@@ -79,10 +65,10 @@ spec:
         timeoutSeconds: 15
         failureThreshold: 3
       volumeMounts:
-        - { name: data, mountPath: /var/lib/cored }
-        - { name: certificates, mountPath: /etc/kubernetes/pki/etcd, readOnly: true }
+        - { name: data, mountPath: /var/lib/etcd }
+        - { name: certificates, mountPath: /etc/kubernetes/pki/etcd }
   volumes:
     - name: data
-      hostPath: { path: /var/lib/cored, type: DirectoryOrCreate }
+      hostPath: { path: /var/lib/etcd, type: DirectoryOrCreate }
     - name: certificates
-      hostPath: { path: /etc/kubernetes/pki/etcd, type: Directory }
+      hostPath: { path: /etc/kubernetes/pki/etcd, type: DirectoryOrCreate }
