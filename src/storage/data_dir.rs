@@ -70,7 +70,7 @@ pub(super) const SNAP: &str = "snap";
 pub(super) const DB: &str = "snap/db";
 const DB_NEW: &str = "snap/db.new";
 
-/// The content of [`DB`]. Scripts test for that file to learn whether a member has data. etcd opens it before it writes
+/// The content of `member/snap/db`. Scripts test for that file to learn whether a member has data. etcd opens it before it writes
 /// anything, and exits because it is not a database. Without it, etcd could start with an empty store.
 ///
 /// The text is part of the format: a start takes any other content for a database of etcd.
