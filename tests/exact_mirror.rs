@@ -159,10 +159,8 @@ fn an_etcd_takes_over() {
     let binary = common::etcd();
     let etcdutl = binary.with_file_name("etcdutl");
     a_copy_takes_over(Place { binary, ..Place::new() }, |backup, place| {
-        let exported = backup.with_extension("etcd");
-        run(coredctl().args(["snapshot", "export", "--format=etcd"]).arg(backup).arg(&exported));
         let mut restore = Command::new(&etcdutl);
-        flags(&mut restore, &exported, place);
+        flags(&mut restore, backup, place);
         run(&mut restore);
     });
 }

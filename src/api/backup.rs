@@ -25,13 +25,22 @@ pub const LENGTH_BYTES: u64 = 512;
 /// A boxed future, for the methods of traits.
 pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
+/// The format of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// A bbolt file with etcd's buckets.
+    Etcd,
+    /// The checkpoint as it is stored. It is faster to send and to restore, but only cored reads it.
+    Native,
+}
+
 /// Provides backups: from the newest checkpoint of the member, or from memory in tests.
 pub trait Source {
     /// Opens the newest backup. It can be read to its end, even if a newer checkpoint replaces it meanwhile.
     ///
     /// # Errors
     /// There is no backup, or too many are being read.
-    fn open(&self) -> Later<'_, io::Result<Box<dyn Backup>>>;
+    fn open(&self, format: Format) -> Later<'_, io::Result<Box<dyn Backup>>>;
 }
 
 /// A backup that is being read.
@@ -39,7 +48,7 @@ pub trait Backup {
     /// The length of the backup: a multiple of [`LENGTH_BYTES`], not 0. It does not change.
     fn len_bytes(&self) -> u64;
 
-    /// Returns the next bytes, at most a few MiB. Empty only at the end.
+    /// Returns the next bytes, at most one block of a checkpoint. Empty only at the end.
     ///
     /// # Errors
     /// Files cannot be read, or are damaged. Then the client gets no checksum.
@@ -51,15 +60,16 @@ impl Api {
     pub(super) async fn snapshot(
         &self,
         caller: &Caller,
-        _: pb::SnapshotRequest,
+        request: pb::SnapshotRequest,
         responses: &Responses,
     ) -> Result<(), Status> {
         self.permit(&self.identify(caller), Store::check_admin)?;
         let source = self.source.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
         self.queue.ask_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
-        // With it, the connection is closed when the client receives nothing for some minutes.
+        let format = if request.cored_native { Format::Native } else { Format::Etcd };
+        let mut backup = source.open(format).await.map_err(failed)?;
+        // With it, the connection is closed when the client receives nothing for some minutes. Opening may take longer.
         let held = caller.memory.hold(1, 0).await?.sends_backup();
-        let mut backup = source.open().await.map_err(failed)?;
         let mut left_bytes = backup.len_bytes();
         let mut sha = Sha256::new();
         while left_bytes > 0 {

@@ -165,7 +165,7 @@ fn a_member_that_is_changed_must_exist() {
 fn what_is_not_served_yet_says_so() {
     let mut world = World::new();
     let mut stream = world.open("etcdserverpb.Maintenance/Snapshot", Caller::default());
-    world.send(&stream, &pb::SnapshotRequest {});
+    world.send(&stream, &pb::SnapshotRequest::default());
     assert_eq!(world.receive_or_end::<pb::SnapshotResponse>(&mut stream), None);
     assert_eq!(stream.end.map(|end| end.code), Some(Code::Unimplemented));
 }

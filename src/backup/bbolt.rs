@@ -43,10 +43,10 @@
 
 mod check;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod write;
 
-pub use write::{Tree, Writer};
+pub use write::{Layout, Tree, Writer};
 
 /// The magic number of a meta page.
 const MAGIC: u32 = 0xED0C_DAED;

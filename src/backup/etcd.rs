@@ -34,7 +34,7 @@ mod tests;
 mod write;
 
 pub use keys::ByKey;
-pub use write::Writer;
+pub use write::write;
 
 use std::collections::HashSet;
 

@@ -7,7 +7,7 @@ use super::Backup;
 use crate::checkpoint::{self, Manifest, ManifestError};
 use crate::keys::{KeyRange, Revision};
 use crate::mvcc::base::{Base, BlockRef, Corrupt, Mapped};
-use crate::mvcc::{Digest, VersionRef, push_record};
+use crate::mvcc::{Digest, push_record};
 use crate::redo::Malformed;
 
 /// An open backup of cored. Everything but the keys has been read.
@@ -88,21 +88,6 @@ impl Snapshot {
         })
     }
 
-    /// Calls `each` for all versions in the order of their revisions, including tombstones.
-    ///
-    /// # Errors
-    /// Those of `each`, and the first damaged block.
-    pub fn versions<E: From<Corrupt>>(
-        &self,
-        mut each: impl FnMut(&VersionRef<'_>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let all = [KeyRange::all()];
-        for version in self.base.history(&all, Revision::ZERO, self.backup.revision) {
-            each(&version?)?;
-        }
-        Ok(())
-    }
-
     /// HashKV at the revision of the backup, as the member would have answered.
     ///
     /// # Errors
@@ -113,19 +98,19 @@ impl Snapshot {
         let kept_at = if self.base.live() == 0 { compacted } else { revision };
         let mut digest = Digest::new();
         let mut record = Vec::new();
-        self.versions(|version| {
+        for version in self.base.history(&[KeyRange::all()], Revision::ZERO, revision) {
+            let version = version?;
             if version.modified <= compacted {
                 let kept = self.base.get_at(version.key, kept_at)?;
                 let kept = kept.filter(|kept| !kept.is_tombstone());
                 if kept.map(|kept| kept.position()) != Some(version.position()) {
-                    return Ok(());
+                    continue;
                 }
             }
             record.clear();
-            push_record(version, &mut record);
+            push_record(&version, &mut record);
             digest.add(&record);
-            Ok::<(), Corrupt>(())
-        })?;
+        }
         Ok(digest.value())
     }
 }

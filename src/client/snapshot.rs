@@ -7,6 +7,7 @@ use cored_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use sha2::{Digest as _, Sha256};
 
 use super::{Call as _, Client};
+pub use crate::api::backup::Format;
 
 /// Bytes of the checksum at the end of a backup.
 pub const SHA256_BYTES: usize = 32;
@@ -35,11 +36,13 @@ pub fn has_checksum(bytes: u64) -> bool {
 /// Writes a backup with its checksum to `file`, and checks that. Returns the storage version of the server, which is empty
 /// if an older one does not send it.
 ///
+/// `format` is a preference: etcd always sends its format, and cored 0.2 its native one.
+///
 /// # Errors
 /// [`Error`]. The file may have a part of the backup then.
-pub async fn download(client: &Client, mut file: &File) -> Result<String, Error> {
+pub async fn download(client: &Client, format: Format, mut file: &File) -> Result<String, Error> {
     let mut stream = client.open(SnapshotRequest::PATH).await.map_err(Error::Server)?;
-    stream.send(&SnapshotRequest {}, true);
+    stream.send(&SnapshotRequest { cored_native: format == Format::Native }, true);
     let (mut sum, mut tail, mut storage_version) = (Sha256::new(), Vec::new(), String::new());
     let (mut bytes, mut synced_bytes) = (0, 0);
     while let Some(SnapshotResponse { blob, version, .. }) =

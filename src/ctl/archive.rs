@@ -27,6 +27,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use cored::client::revisions::{Changes, Error, Known, Revisions, Step, newest};
+use cored::client::snapshot::Format;
 use cored_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use futures_lite::future::or;
 use tokio::task::JoinHandle;
@@ -336,7 +337,7 @@ impl Archiver {
             let client = Client::new(self.client.settings().clone());
             let path = self.directory.new_snapshot();
             self.saving = Some(tokio::task::spawn_local(async move {
-                save::save(&client, &path).await?;
+                save::save(&client, Format::Native, &path).await?;
                 saved(&path)
             }));
         }

@@ -1,7 +1,7 @@
-//! Backup files: maps a file, detects whether cored or etcd wrote it, and checks or appends its checksum.
+//! Backup files: maps a file, detects whether cored or etcd wrote it, and checks its checksum.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io;
 use std::ops::Deref;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -147,22 +147,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Makes or replaces the file `path` atomically: `fill` gets path and handle of a temporary file, which is synced and
-/// then renamed. Only the owner may read the file.
-///
-/// # Errors
-/// Those of `fill`, and [`Failure::File`]. The temporary file is removed then.
-pub fn replace<T>(
-    path: &Path,
-    fill: impl FnOnce(&Path, File) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let (part, file) = begin(path)?;
-    let made = fill(part.path(), file)?;
-    part.finish()?;
-    Ok(made)
-}
-
-/// Begins what [`replace`] does.
+/// Begins to make or replace the file `path` atomically. Returns a temporary file, which only the owner may read, and
+/// which [`Part::finish`] renames.
 ///
 /// # Errors
 /// [`Failure::File`].
@@ -211,23 +197,6 @@ impl Drop for Part {
             let _ = fs::remove_file(&self.path);
         }
     }
-}
-
-/// Appends the SHA-256 of the file to the file.
-///
-/// # Errors
-/// The file cannot be read or written.
-pub fn append_checksum(mut file: File) -> io::Result<()> {
-    let mut sum = Sha256::new();
-    let mut buffer = vec![0; 1 << 20];
-    file.seek(SeekFrom::Start(0))?;
-    loop {
-        match file.read(&mut buffer)? {
-            0 => break,
-            len => sum.update(&buffer[..len]),
-        }
-    }
-    file.write_all(&sum.finalize())
 }
 
 /// Syncs the directory of a file, so that its name is durable.

@@ -12,7 +12,7 @@
 //! follow               takes over from another cluster
 //! archive              keeps all changes of a cluster
 //! snapshot             commands for backups, which need no member
-//!   save, status, restore, export, verify
+//!   save, status, restore, verify
 //!   file               what all backup files have
 //! ```
 
@@ -46,7 +46,6 @@ mod txn;
 mod users;
 mod watch;
 
-mod export;
 mod restore;
 mod save;
 mod snapshot;
@@ -71,7 +70,7 @@ use failure::{Code, Failure};
 use flags::{Context, Flags};
 use print::Printed;
 
-/// Talks to members of cored and of etcd, and makes, checks, restores and converts backups.
+/// Talks to members of cored and of etcd, and makes, checks and restores backups.
 #[derive(Parser)]
 #[command(name = "coredctl", version, infer_subcommands = true, args_override_self = true)]
 struct Line {

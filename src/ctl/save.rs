@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use cored::client::snapshot::{self, Error};
+use cored::client::snapshot::{self, Error, Format};
 
 use super::client::Client;
 use super::failure::Failure;
@@ -15,9 +15,9 @@ use super::file;
 ///
 /// # Errors
 /// [`Failure`]. An incomplete file is never left at `path`.
-pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
+pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String, Failure> {
     let (part, file) = file::begin(path)?;
-    let version = snapshot::download(client, &file).await.map_err(|error| match error {
+    let version = snapshot::download(client, format, &file).await.map_err(|error| match error {
         Error::Server(source) => {
             Failure::Server { endpoint: client.settings().endpoints.join(","), source }
         }

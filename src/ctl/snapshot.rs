@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
+use cored::client::snapshot::Format;
 use cored::config::{self, Stop};
 use cored::node::limits;
 use time::OffsetDateTime;
@@ -14,16 +15,19 @@ use crate::file::BackupFile;
 use crate::flags::Context;
 use crate::kv::exactly;
 use crate::print::Printed;
-use crate::{Name, export, restore, save, status, verify};
+use crate::{Name, restore, save, status, verify};
 
 /// Commands for backups.
 #[derive(Subcommand, Debug)]
 pub enum Snapshot {
-    /// Saves a backup of a running member to FILE.
+    /// Saves a backup of a running member to FILE, in etcd's format.
     Save {
         /// The file to make.
         #[arg(value_name = "FILE")]
         words: Vec<PathBuf>,
+        /// Use cored's own format, which is faster for a large store. etcd cannot read it.
+        #[arg(long)]
+        native: bool,
     },
     /// Checks a backup and shows its revision, keys and size.
     Status {
@@ -33,8 +37,6 @@ pub enum Snapshot {
     },
     /// Makes the data directory of a new member from a backup of cored or of etcd, or from an archive.
     Restore(Box<Restore>),
-    /// Writes a backup in another format.
-    Export(Export),
     /// Checks every byte of a backup, or of the data directory of a stopped member.
     Verify(Verify),
 }
@@ -47,7 +49,7 @@ impl Snapshot {
     pub async fn run(self, context: Context, name: Name) -> Printed {
         let out = &context.out;
         match self {
-            Snapshot::Save { words } => {
+            Snapshot::Save { words, native } => {
                 let [file] = exactly(&words, "snapshot save expects one argument <filename>")?;
                 let client = context.client()?;
                 if let [_, _, ..] = &client.settings().endpoints[..] {
@@ -55,7 +57,8 @@ impl Snapshot {
                     let text = "snapshot must be requested to one selected node, not multiple";
                     return Err(Failure::bad_args(format!("{text} [{endpoints}]")));
                 }
-                let save = save::save(&client, file);
+                let format = if native { Format::Native } else { Format::Etcd };
+                let save = save::save(&client, format, file);
                 let saved = match context.has_command_timeout() {
                     true => tokio::time::timeout(client.settings().command_timeout, save).await,
                     false => Ok(save.await),
@@ -80,10 +83,6 @@ impl Snapshot {
                     Name::Coredctl => out.line(format_args!("{text}")),
                     Name::Etcdctl | Name::Etcdutl => Ok(()),
                 }
-            }
-            Snapshot::Export(export) => {
-                let text = export.run()?;
-                out.line(format_args!("{text}"))
             }
             Snapshot::Verify(Verify { path, wal_dir }) => {
                 out.bytes(verify::verify(&path, wal_dir.as_deref())?.as_bytes())
@@ -145,18 +144,6 @@ pub struct Restore {
     initial_memory_map_size: Option<u64>,
 }
 
-/// Converts a backup.
-#[derive(Args, Debug)]
-pub struct Export {
-    /// The backup.
-    file: PathBuf,
-    /// The file to make.
-    out: PathBuf,
-    /// Format of the new file.
-    #[arg(long)]
-    format: ExportFormat,
-}
-
 /// Checks a backup or a data directory.
 #[derive(Args, Debug)]
 pub struct Verify {
@@ -165,12 +152,6 @@ pub struct Verify {
     /// Directory of the logs, if not in the data directory.
     #[arg(long)]
     wal_dir: Option<PathBuf>,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum ExportFormat {
-    /// The format of `etcdutl snapshot restore`, for etcd 3.4 to 3.7.
-    Etcd,
 }
 
 impl Restore {
@@ -219,16 +200,6 @@ impl Restore {
         let (data_dir, cluster, member) = (config.data_dir.display(), made.cluster, made.member);
         let at = moment.map_or(String::new(), |moment| format!("revision {}, ", moment.revision));
         Ok(format!("Restored into {data_dir}: {at}cluster {cluster:x}, member {member:x}"))
-    }
-}
-
-impl Export {
-    fn run(self) -> Result<String, Failure> {
-        let file = BackupFile::open(&self.file)?;
-        match self.format {
-            ExportFormat::Etcd => export::to_etcd(&file, &self.out)?,
-        }
-        Ok(format!("Snapshot exported to {}", self.out.display()))
     }
 }
 

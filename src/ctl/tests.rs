@@ -16,7 +16,7 @@ use super::print::Format;
 use super::restore::{Options, restore as restore_with};
 use super::status::status;
 use super::verify::verify;
-use super::{etcd, export};
+use super::{bbolt, etcd};
 use cored::checkpoint::{Manifest, Snapshot};
 use cored::config::{self, Config};
 use cored::keys::{KeyRange, Revision};
@@ -81,6 +81,18 @@ fn changed_by(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     stream
 }
 
+/// Converts a backup of cored to etcd's format, as a member does with its checkpoint.
+fn convert(from: &Path, to: &Path) {
+    let snapshot = BackupFile::open(from).and_then(|file| file.own()).expect("a backup");
+    let fill = |file: &mut bbolt::Writer<'_>| {
+        let versions = snapshot.base().history(&[KeyRange::all()], Revision::ZERO, REVISION);
+        etcd::write(file, &snapshot.backup, versions.map(|version| Ok(version.expect("sound"))))
+    };
+    let mut bytes = Vec::new();
+    bbolt::Layout::of(fill).and_then(|layout| layout.write(&mut bytes, fill)).expect("memory");
+    fs::write(to, with_checksum(bytes)).expect("written");
+}
+
 fn with_checksum(mut stream: Vec<u8>) -> Vec<u8> {
     let sum = Sha256::digest(&stream);
     stream.extend_from_slice(&sum);
@@ -109,7 +121,7 @@ fn found(data_dir: &Path) -> (Manifest, Base) {
 }
 
 #[test]
-fn a_backup_of_our_own_is_told_exported_and_restored() {
+fn a_backup_of_our_own_is_told_converted_and_restored() {
     let directory = temporary();
     let path = directory.path().join("own.snap");
     fs::write(&path, with_checksum(of_cored())).expect("written");
@@ -118,11 +130,11 @@ fn a_backup_of_our_own_is_told_exported_and_restored() {
     assert_eq!((told.hash, told.revision, told.keys), (HASH_KV, REVISION, 13));
     assert!(told.show(Format::Simple).is_some_and(|text| text.ends_with(", cored-1\n")));
 
-    // Exported to etcd's format, it has everything that the original has.
-    let exported = directory.path().join("etcd.snap");
-    export::to_etcd(&BackupFile::open(&path).expect("a backup"), &exported).expect("written");
-    assert_eq!(status(&exported).expect("sound").keys, 13);
-    let (file, original) = (BackupFile::open(&exported), BackupFile::open(&of_etcd()));
+    // Converted to etcd's format, it has everything that the original has.
+    let converted = directory.path().join("etcd.snap");
+    convert(&path, &converted);
+    assert_eq!(status(&converted).expect("sound").keys, 13);
+    let (file, original) = (BackupFile::open(&converted), BackupFile::open(&of_etcd()));
     let (file, original) = (file.expect("a backup"), original.expect("a backup"));
     let back = etcd::Snapshot::open(file.bytes()).expect("sound");
     let original = etcd::Snapshot::open(original.bytes()).expect("sound");
@@ -137,7 +149,7 @@ fn a_backup_of_our_own_is_told_exported_and_restored() {
 
     // All three files can be restored.
     let mut members = Vec::new();
-    for (number, path) in [path, exported, of_etcd()].iter().enumerate() {
+    for (number, path) in [path, converted, of_etcd()].iter().enumerate() {
         let data_dir = directory.path().join(number.to_string());
         let file = BackupFile::open(path).expect("a backup");
         let made = restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
@@ -166,9 +178,9 @@ fn a_lease_keeps_its_time_and_what_was_left_of_it() {
         expected = leases.iter().collect();
     });
     fs::write(&path, with_checksum(stream)).expect("written");
-    let exported = directory.path().join("etcd.snap");
-    export::to_etcd(&BackupFile::open(&path).expect("a backup"), &exported).expect("written");
-    for path in [path, exported] {
+    let converted = directory.path().join("etcd.snap");
+    convert(&path, &converted);
+    for path in [path, converted] {
         let data_dir = path.with_extension("d");
         let file = BackupFile::open(&path).expect("a backup");
         restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
@@ -201,10 +213,10 @@ fn authentication_is_restored_as_it_was_or_left_out() {
     let control = found(&data_dir).0.control;
     let backup = Backup::of_control(&control, REVISION, COMPACTED).expect("sound");
     assert!(backup.control.auth.is_empty() && !backup.control.leases.is_empty(), "{backup:?}");
-    let exported = directory.path().join("etcd.snap");
-    export::to_etcd(&file, &exported).expect("written");
-    let exported = BackupFile::open(&exported).expect("a backup");
-    let auth = etcd::Snapshot::open(exported.bytes()).expect("sound").backup.control.auth;
+    let converted = directory.path().join("etcd.snap");
+    convert(&path, &converted);
+    let converted = BackupFile::open(&converted).expect("a backup");
+    let auth = etcd::Snapshot::open(converted.bytes()).expect("sound").backup.control.auth;
     assert!(auth.is_enabled() && auth.users().count() == 2, "{auth:?}");
 }
 

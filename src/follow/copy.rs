@@ -74,13 +74,15 @@ fn snapshot(
     directory: &Path,
 ) -> Result<(Map, usize), Error> {
     let file = files::unnamed(directory)?;
-    runtime.block_on(snapshot::download(client, &file)).map_err(|error| match error {
-        snapshot::Error::Server(error) => Error::Source(error),
-        snapshot::Error::File(error) => Error::Io(error),
-        snapshot::Error::Damaged(_) => {
-            Error::Refused("the snapshot of the source has a wrong checksum".into())
-        }
-    })?;
+    runtime.block_on(snapshot::download(client, snapshot::Format::Native, &file)).map_err(
+        |error| match error {
+            snapshot::Error::Server(error) => Error::Source(error),
+            snapshot::Error::File(error) => Error::Io(error),
+            snapshot::Error::Damaged(_) => {
+                Error::Refused("the snapshot of the source has a wrong checksum".into())
+            }
+        },
+    )?;
     // SAFETY: no other process can open the file, and this one does not change it any more.
     let mapped = unsafe { Mmap::map(&file)? };
     let bytes = mapped.len() - snapshot::SHA256_BYTES;

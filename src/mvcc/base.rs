@@ -12,7 +12,7 @@ mod row;
 mod tests;
 
 pub use cursor::{Cursor, KeyRef};
-pub use history::{History, HistoryMerge};
+pub use history::{History, HistoryMerge, ReadAhead};
 pub use row::{BlockRef, Corrupt, Why};
 
 pub(super) use block::{
@@ -423,8 +423,12 @@ impl Base {
 
     /// Prefetches a block from offset `from` to its end.
     pub fn will_read(&self, number: usize, from: usize) {
-        let part = self.blocks[number].part();
-        self.files[self.file_of[number] as usize].will_read(part.start + from..part.end);
+        self.will_read_part(number, from..self.blocks[number].len as usize);
+    }
+
+    fn will_read_part(&self, number: usize, part: Range<usize>) {
+        let start = self.blocks[number].part().start;
+        self.files[self.file_of[number] as usize].will_read(start + part.start..start + part.end);
     }
 
     /// Frees the memory of the keys and values of a block. The columns by which they are found stay.

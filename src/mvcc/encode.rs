@@ -75,8 +75,18 @@ impl VersionRef<'_> {
     /// Writes the value that etcd's backend stores for this version: the message, which for a tombstone has only
     /// the key.
     pub fn put_value(&self, out: &mut impl BufMut) {
+        self.as_stored().put_kv(out);
+    }
+
+    /// The number of bytes that [`VersionRef::put_value`] writes.
+    #[must_use]
+    pub fn value_len(&self) -> usize {
+        self.as_stored().kv_len()
+    }
+
+    fn as_stored(&self) -> Self {
         let modified = if self.is_tombstone() { Revision::ZERO } else { self.modified };
-        VersionRef { modified, ..*self }.put_kv(out);
+        VersionRef { modified, ..*self }
     }
 }
 

@@ -203,7 +203,7 @@ impl Background {
 
 /// After a pause, the calling thread does not interrupt a core that runs on the same CPU. It still gets its share of the
 /// CPU.
-fn yield_to_cores() {
+pub(super) fn yield_to_cores() {
     // SAFETY: all zeros is a valid value. The call reads it, and changes the calling thread only. If it fails, the cores
     // are interrupted more often.
     unsafe {

@@ -1,7 +1,9 @@
-//! Backups: streams the newest checkpoint. Its files are read through the executor, so a slow client or disk does not
-//! block other tasks. The checksum of each block is checked before the block is sent.
+//! Backups: streams the newest checkpoint, as it is or converted to [`etcd`]'s format. A slow client or disk does not
+//! block other tasks: the native format is read through the executor, and a thread converts. The checksum of each block
+//! is checked before the block is sent.
 
-use std::future::ready;
+mod etcd;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
@@ -11,7 +13,7 @@ use bytes::Bytes;
 
 use super::checkpoints::{Found, block_file};
 use super::files;
-use crate::api::backup::{Backup, Later, Source};
+use crate::api::backup::{Backup, Format, Later, Source};
 use crate::api::status::Status;
 use crate::checkpoint::{ALIGN_BYTES, Snapshot};
 use crate::mvcc::base::BlockRef;
@@ -19,6 +21,9 @@ use crate::runtime::File;
 
 /// Most backups that a member sends at the same time. Each one keeps the blocks of its checkpoint on the disk.
 const READING_MAX: usize = 16;
+
+/// Counts towards [`READING_MAX`] until it is dropped.
+type Slot = Weak<(Mutex<Option<Found>>, Condvar)>;
 
 /// The newest checkpoint. The background thread sets it. Each backup that is being read has a weak reference to it, which
 /// only serves to count them.
@@ -65,15 +70,18 @@ impl Backups {
         Backups { path, newest }
     }
 
-    fn begin(&self) -> io::Result<Box<dyn Backup>> {
-        let counted = Arc::downgrade(&self.newest.0);
+    async fn begin(&self, format: Format) -> io::Result<Box<dyn Backup>> {
+        let slot = Arc::downgrade(&self.newest.0);
         if Arc::weak_count(&self.newest.0) > READING_MAX {
             return Err(io::Error::other(Status::TOO_MANY_REQUESTS.message));
         }
         let found = self.newest.get().ok_or(io::ErrorKind::NotFound)?;
+        if format == Format::Etcd {
+            return Ok(Box::new(etcd::Conversion::start(found, slot).await?));
+        }
         let snapshot = Snapshot::of(&found.manifest);
         Ok(Box::new(Reading {
-            _counted: counted,
+            _slot: slot,
             path: self.path.clone(),
             head: Some(Bytes::from(snapshot.head())),
             len_bytes: snapshot.bytes,
@@ -85,14 +93,14 @@ impl Backups {
 }
 
 impl Source for Backups {
-    fn open(&self) -> Later<'_, io::Result<Box<dyn Backup>>> {
-        Box::pin(ready(self.begin()))
+    fn open(&self, format: Format) -> Later<'_, io::Result<Box<dyn Backup>>> {
+        Box::pin(self.begin(format))
     }
 }
 
-/// A backup that is being read.
+/// A backup in the native format that is being read.
 struct Reading {
-    _counted: Weak<(Mutex<Option<Found>>, Condvar)>,
+    _slot: Slot,
     path: PathBuf,
     /// Its image keeps the blocks on the disk: files are removed, and holes are punched, only for images without users.
     found: Found,
@@ -149,30 +157,4 @@ impl Backup for Reading {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use futures_lite::future::block_on;
-
-    use super::*;
-    use crate::checkpoint::Manifest;
-    use crate::keys::Revision;
-    use crate::mvcc::base::Base;
-
-    #[test]
-    fn a_member_sends_only_some_backups_at_the_same_time() {
-        let base = Base::open(Revision(1), Vec::new(), BTreeMap::new()).expect("an empty image");
-        let newest = Newest::default();
-        newest.set(Some(Found { manifest: Arc::new(Manifest::default()), base: Arc::new(base) }));
-        let cores = [(); 2].map(|()| Backups::new(PathBuf::new(), newest.clone()));
-        let mut open: Vec<_> = (0..READING_MAX)
-            .map(|number| block_on(cores[number % 2].open()).expect("not too many"))
-            .collect();
-        for core in &cores {
-            let refusal = block_on(core.open()).err().expect("too many");
-            assert_eq!(refusal.to_string(), "etcdserver: too many requests");
-        }
-        drop(open.pop());
-        assert!(block_on(cores[0].open()).is_ok());
-    }
-}
+mod tests;

@@ -28,7 +28,7 @@ impl Pieces {
 }
 
 impl Source for Pieces {
-    fn open(&self) -> Later<'_, io::Result<Box<dyn Backup>>> {
+    fn open(&self, _: Format) -> Later<'_, io::Result<Box<dyn Backup>>> {
         let backup: Box<dyn Backup> = Box::new(self.clone());
         Box::pin(async { Ok(backup) })
     }
@@ -54,7 +54,7 @@ fn bytes(len: usize) -> Bytes {
 fn world(pieces: &Pieces) -> (World, Stream) {
     let mut world = World::with_source(Some(Rc::new(pieces.clone())));
     let mut stream = world.open(PATH, Caller::default());
-    world.send(&stream, &pb::SnapshotRequest {});
+    world.send(&stream, &pb::SnapshotRequest::default());
     world.close_send(&mut stream);
     (world, stream)
 }
@@ -107,7 +107,7 @@ fn a_backup_is_being_sent_until_its_client_has_received_it() {
     let mut world = World::with_source(Some(Rc::new(Pieces::new(vec![bytes(512)]))));
     let memory = Memory::new(1 << 20, 256 << 20, Duration::MAX).account();
     let mut stream = world.open(PATH, Caller { memory: memory.clone(), ..Caller::default() });
-    world.send(&stream, &pb::SnapshotRequest {});
+    world.send(&stream, &pb::SnapshotRequest::default());
     assert!(memory.is_sending() && world.serves(&stream));
     assert_eq!(all(&mut world, &mut stream).len(), 2);
     assert!(!memory.is_sending());
@@ -140,7 +140,7 @@ fn without_a_leader_nothing_is_sent() {
     let mut world = World::with_source(Some(Rc::new(Pieces::new(vec![bytes(512)]))));
     world.model.refuses = Some(Error::NoLeader);
     let mut stream = world.open(PATH, Caller::default());
-    world.send(&stream, &pb::SnapshotRequest {});
+    world.send(&stream, &pb::SnapshotRequest::default());
     assert_eq!(all(&mut world, &mut stream), []);
     assert_eq!(stream.end, Some(Status::NO_LEADER));
 }

@@ -1,4 +1,4 @@
-use std::io::Cursor;
+use std::io;
 
 use super::*;
 
@@ -22,22 +22,40 @@ fn read_all(bytes: &[u8]) -> Result<Vec<(Vec<u8>, usize)>, Error> {
     Ok(found)
 }
 
+/// The file with the buckets that `fill` adds.
+pub(in crate::backup) fn file_of(fill: impl Fn(&mut Writer<'_>) -> io::Result<()>) -> Vec<u8> {
+    let (layout, mut bytes) = (Layout::of(&fill).expect("valid entries"), Vec::new());
+    layout.write(&mut bytes, &fill).expect("the same entries");
+    assert_eq!(bytes.len() as u64, layout.len_bytes());
+    bytes
+}
+
 /// A file with two buckets of `count` entries, whose values have up to `large` bytes.
 fn written(count: u64, large: usize) -> Vec<u8> {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).expect("memory");
-    for name in ["second", "first"] {
-        let mut tree = writer.bucket(name);
-        for n in 0..count {
-            let (key, value) = entry(n, large);
-            tree.put(&key, &value).expect("ascending");
+    file_of(|file| {
+        for name in ["second", "first"] {
+            let mut tree = file.bucket(name);
+            for n in 0..count {
+                let (key, value) = entry(n, large);
+                tree.put(&key, &value)?;
+            }
+            tree.finish()?;
         }
-        tree.finish().expect("memory");
-    }
-    writer.bucket("empty").finish().expect("memory");
-    let (out, size) = writer.finish().expect("memory");
-    let bytes = out.into_inner();
-    assert_eq!(bytes.len() as u64, size);
-    bytes
+        file.bucket("empty").finish()
+    })
+}
+
+/// A file with one bucket of `count` entries of equal size. Keys have at least 8 bytes.
+fn uniform(count: u64, key_bytes: usize, value_bytes: usize) -> Vec<u8> {
+    file_of(|file| {
+        let (mut tree, mut key, value) =
+            (file.bucket("b"), vec![0; key_bytes], vec![7; value_bytes]);
+        for n in 0..count {
+            key[..8].copy_from_slice(&n.to_be_bytes());
+            tree.put(&key, &value)?;
+        }
+        tree.finish()
+    })
 }
 
 fn entry(n: u64, large: usize) -> (Vec<u8>, Vec<u8>) {
@@ -95,11 +113,44 @@ fn reads_what_it_wrote() {
 
 #[test]
 fn refuses_keys_that_do_not_ascend() {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).expect("memory");
-    let mut tree = writer.bucket("b");
-    tree.put(b"b", b"").expect("first");
     for key in [&b"b"[..], b"a", b""] {
-        assert_eq!(tree.put(key, b"").map_err(|e| e.kind()), Err(std::io::ErrorKind::InvalidInput));
+        let layout = Layout::of(|file| {
+            let mut tree = file.bucket("b");
+            tree.put(b"b", b"").expect("first");
+            tree.put(key, b"")
+        });
+        assert_eq!(layout.map_err(|error| error.kind()), Err(io::ErrorKind::InvalidInput));
+    }
+}
+
+#[test]
+fn rejects_entries_other_than_those_that_were_measured() {
+    let layout = Layout::of(|_| Ok(())).expect("empty");
+    let written = layout.write(&mut Vec::new(), |file| file.bucket("b").finish());
+    assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::InvalidData));
+}
+
+/// etcd panics when a compaction removes keys from the only child of a branch.
+#[test]
+fn every_branch_has_two_children() {
+    for (count, key_bytes) in (1..80).flat_map(|count| [(count, 1000), (count, 4060)]) {
+        let bytes = uniform(count, key_bytes, 0);
+        assert_eq!(read_all(&bytes), Ok(vec![(b"b".to_vec(), count as usize)]));
+        let database = Database::open(&bytes).expect("valid");
+        let mut id = 3;
+        while id < database.pages {
+            let page = database.page(id).expect("valid");
+            assert!(page.kind == Kind::Leaf || page.count >= 2, "{count} keys of {key_bytes}");
+            id += page.bytes.len() as u64 / 4096;
+        }
+    }
+}
+
+#[test]
+fn little_of_a_file_is_empty() {
+    for value_bytes in [300, 1400, 2100, 3000, 4100, 9000] {
+        let (file_bytes, content_bytes) = (uniform(500, 17, value_bytes).len(), 500 * value_bytes);
+        assert!(file_bytes < content_bytes * 13 / 10, "{file_bytes} with values of {value_bytes}");
     }
 }
 

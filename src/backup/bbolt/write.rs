@@ -1,9 +1,11 @@
-//! Writes a bbolt file sequentially: the entries of each bucket in the order of their keys, each branch page when it is
-//! full, and the meta pages at the end.
+//! Writes a bbolt file as a stream, without seeking: the entries of each bucket in key order, and each branch page when
+//! it is full.
 //!
-//! Needs memory for one page of each level of the tree, and for the names of the buckets.
+//! The file begins with its size and its root page, which depend on all entries. So the caller provides the entries
+//! twice: [`Layout::of`] measures them, and [`Layout::write`] writes them. Both need memory for one node of each level
+//! of the tree, and for the names of the buckets.
 
-use std::io::{self, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 
 use super::{
     BRANCH, BUCKET_HEADER_BYTES, ELEMENT_BYTES, FREE_LIST, IS_BUCKET, LEAF, MAGIC, META,
@@ -15,35 +17,79 @@ const PAGE_BYTES: usize = 4096;
 /// The page of the free list, which is empty.
 const FREE_LIST_AT: u64 = 2;
 
-/// Writes a bbolt file.
-#[derive(Debug)]
-pub struct Writer<W> {
-    out: W,
+/// bbolt panics when it rebalances the only child of a branch.
+const CHILDREN_MIN: usize = 2;
+
+/// What the meta pages say about a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layout {
+    root: u64,
+    pages: u64,
+}
+
+impl Layout {
+    /// Measures the file with the buckets that `fill` adds.
+    ///
+    /// # Errors
+    /// Those of `fill`.
+    pub fn of(fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>) -> io::Result<Layout> {
+        Writer::run(None, fill)
+    }
+
+    /// The size of the file, a multiple of 4096.
+    #[must_use]
+    pub fn len_bytes(self) -> u64 {
+        self.pages * PAGE_BYTES as u64
+    }
+
+    /// Writes the file to `out`, and flushes it. `fill` must add the same entries as for [`Layout::of`].
+    ///
+    /// # Errors
+    /// Those of `fill` and `out`, and [`io::ErrorKind::InvalidData`] if the entries have another layout.
+    pub fn write(
+        self,
+        out: &mut dyn Write,
+        fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for id in 0..2 {
+            out.write_all(&meta(id, self.root, self.pages))?;
+        }
+        let mut free_list = [0; PAGE_BYTES];
+        put_header(&mut free_list, FREE_LIST_AT, FREE_LIST, 0, 0);
+        out.write_all(&free_list)?;
+        if Writer::run(Some(&mut *out), fill)? != self {
+            let why = "the entries have changed since they were measured";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
+        out.flush()
+    }
+}
+
+/// Takes the buckets of a file.
+pub struct Writer<'o> {
+    /// `None` while the file is measured.
+    out: Option<&'o mut dyn Write>,
     next: u64,
     buckets: Vec<(Vec<u8>, u64)>,
 }
 
-impl<W: Write + Seek> Writer<W> {
-    /// Begins a file. `out` must be empty.
-    ///
-    /// # Errors
-    /// `out` cannot be written. This holds for all methods.
-    pub fn new(mut out: W) -> io::Result<Writer<W>> {
-        // Space for the meta pages, which are written last.
-        out.write_all(&[0; 2 * PAGE_BYTES])?;
-        let mut free_list = [0; PAGE_BYTES];
-        put_header(&mut free_list, FREE_LIST_AT, FREE_LIST, 0, 0);
-        out.write_all(&free_list)?;
-        Ok(Writer { out, next: FREE_LIST_AT + 1, buckets: Vec::new() })
-    }
-
+impl<'o> Writer<'o> {
     /// Begins the bucket `name`. Buckets may be written in any order, each once.
-    pub fn bucket(&mut self, name: &str) -> Tree<'_, W> {
+    pub fn bucket(&mut self, name: &str) -> Tree<'_, 'o> {
         Tree { name: name.as_bytes().to_vec(), levels: Levels::default(), writer: self }
     }
 
-    /// Writes the tree of buckets and the meta pages, and returns `out` and the file's size.
-    pub fn finish(mut self) -> io::Result<(W, u64)> {
+    fn run(
+        out: Option<&'o mut dyn Write>,
+        fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>,
+    ) -> io::Result<Layout> {
+        let mut writer = Writer { out, next: FREE_LIST_AT + 1, buckets: Vec::new() };
+        fill(&mut writer)?;
+        writer.finish()
+    }
+
+    /// Writes the tree of buckets.
+    fn finish(mut self) -> io::Result<Layout> {
         self.buckets.sort();
         let mut levels = Levels::default();
         for (name, root) in std::mem::take(&mut self.buckets) {
@@ -52,18 +98,15 @@ impl<W: Write + Seek> Writer<W> {
             levels.put(IS_BUCKET, &name, &header, &mut self)?;
         }
         let root = levels.finish(&mut self)?;
-        for id in 0..2 {
-            self.out.seek(SeekFrom::Start(id * PAGE_BYTES as u64))?;
-            self.out.write_all(&meta(id, root, self.next))?;
-        }
-        self.out.flush()?;
-        Ok((self.out, self.next * PAGE_BYTES as u64))
+        Ok(Layout { root, pages: self.next })
     }
 
     /// Writes a node as a page with its overflow pages. Returns the number of the page.
     fn page(&mut self, kind: u16, node: &Node) -> io::Result<u64> {
         let id = self.next;
         let pages = node.page_bytes().div_ceil(PAGE_BYTES);
+        self.next += pages as u64;
+        let Some(out) = &mut self.out else { return Ok(id) };
         let mut page = vec![0; pages * PAGE_BYTES];
         put_header(&mut page, id, kind, node.elements.len() as u16, pages as u32 - 1);
         let mut at = PAGE_HEADER_BYTES;
@@ -85,21 +128,19 @@ impl<W: Write + Seek> Writer<W> {
             content_at += element.key_bytes as usize + element.value_bytes as usize;
         }
         page[at..at + node.content.len()].copy_from_slice(&node.content);
-        self.out.write_all(&page)?;
-        self.next += pages as u64;
+        out.write_all(&page)?;
         Ok(id)
     }
 }
 
 /// A bucket that is being written.
-#[derive(Debug)]
-pub struct Tree<'w, W> {
+pub struct Tree<'w, 'o> {
     name: Vec<u8>,
     levels: Levels,
-    writer: &'w mut Writer<W>,
+    writer: &'w mut Writer<'o>,
 }
 
-impl<W: Write + Seek> Tree<'_, W> {
+impl Tree<'_, '_> {
     /// Adds an entry.
     ///
     /// # Errors
@@ -108,7 +149,16 @@ impl<W: Write + Seek> Tree<'_, W> {
         self.levels.put(0, key, value, self.writer)
     }
 
+    /// Whether the file is only measured. Then only the length of a value matters.
+    #[must_use]
+    pub fn is_measured(&self) -> bool {
+        self.writer.out.is_none()
+    }
+
     /// Ends the bucket.
+    ///
+    /// # Errors
+    /// The file cannot be written.
     pub fn finish(self) -> io::Result<()> {
         let root = self.levels.finish(self.writer)?;
         self.writer.buckets.push((self.name, root));
@@ -125,12 +175,12 @@ struct Levels {
 }
 
 impl Levels {
-    fn put<W: Write + Seek>(
+    fn put(
         &mut self,
         flags: u32,
         key: &[u8],
         value: &[u8],
-        writer: &mut Writer<W>,
+        writer: &mut Writer<'_>,
     ) -> io::Result<()> {
         if key <= self.previous.as_slice() {
             let why = "the keys of a bucket have to ascend";
@@ -145,25 +195,29 @@ impl Levels {
         self.leaf.push(flags, 0, key, value)
     }
 
-    fn add_child<W: Write + Seek>(
+    fn add_child(
         &mut self,
         level: usize,
         first: &[u8],
         child: u64,
-        writer: &mut Writer<W>,
+        writer: &mut Writer<'_>,
     ) -> io::Result<()> {
         if level == self.branches.len() {
             self.branches.push(Node::default());
         }
-        if !self.branches[level].has_room(first.len()) {
-            let (key, id) = self.branches[level].flush(BRANCH, writer)?;
+        let branch = &mut self.branches[level];
+        if branch.elements.len() > CHILDREN_MIN && !branch.has_room(first.len()) {
+            // The last child moves to the next branch, which may get only one more.
+            let (moved_key, moved) = branch.pop_child();
+            let (key, id) = branch.flush(BRANCH, writer)?;
+            branch.push(0, moved, &moved_key, &[])?;
             self.add_child(level + 1, &key, id, writer)?;
         }
         self.branches[level].push(0, child, first, &[])
     }
 
     /// Writes the pages that are being filled. Returns the root page.
-    fn finish<W: Write + Seek>(mut self, writer: &mut Writer<W>) -> io::Result<u64> {
+    fn finish(mut self, writer: &mut Writer<'_>) -> io::Result<u64> {
         let (mut first, mut root) = self.leaf.flush(LEAF, writer)?;
         let mut level = 0;
         while level < self.branches.len() {
@@ -195,9 +249,18 @@ impl Node {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.content.len()
     }
 
-    /// Whether an entry fits into the page. The first entry always does, because it may use overflow pages.
+    /// Whether the node takes another entry: if it fits into the node's last page, or if more than an eighth of the
+    /// node would stay empty. Otherwise values of 2 KiB would double the file, which counts for etcd's quota.
     fn has_room(&self, bytes: usize) -> bool {
-        self.elements.is_empty() || self.page_bytes() + ELEMENT_BYTES + bytes <= PAGE_BYTES
+        let used_bytes = self.page_bytes();
+        let free_bytes = used_bytes.next_multiple_of(PAGE_BYTES) - used_bytes;
+        ELEMENT_BYTES + bytes <= free_bytes || free_bytes > used_bytes / 8
+    }
+
+    /// Removes the last element of a branch. Returns its key and its page.
+    fn pop_child(&mut self) -> (Vec<u8>, u64) {
+        let last = self.elements.pop().expect("a full branch has children");
+        (self.content.split_off(self.content.len() - last.key_bytes as usize), last.child)
     }
 
     fn push(&mut self, flags: u32, child: u64, key: &[u8], value: &[u8]) -> io::Result<()> {
@@ -214,11 +277,7 @@ impl Node {
     }
 
     /// Writes the page and empties the node. Returns the page's first key and number.
-    fn flush<W: Write + Seek>(
-        &mut self,
-        kind: u16,
-        writer: &mut Writer<W>,
-    ) -> io::Result<(Vec<u8>, u64)> {
+    fn flush(&mut self, kind: u16, writer: &mut Writer<'_>) -> io::Result<(Vec<u8>, u64)> {
         let id = writer.page(kind, self)?;
         let first = self.elements.first().map_or(0, |element| element.key_bytes as usize);
         let first = self.content[..first].to_vec();

@@ -1,6 +1,5 @@
-use std::io::Cursor;
-
 use super::*;
+use crate::backup::bbolt::tests::file_of;
 
 fn of_etcd() -> &'static [u8] {
     let bytes = include_bytes!("../fixtures/etcd-3.7.snap");
@@ -8,13 +7,7 @@ fn of_etcd() -> &'static [u8] {
 }
 
 fn copied(snapshot: &Snapshot<'_>) -> Vec<u8> {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).expect("memory");
-    let mut keys = writer.keys();
-    for version in snapshot.versions() {
-        keys.put(&version.expect("sound")).expect("ascending");
-    }
-    keys.finish().expect("memory");
-    writer.finish(&snapshot.backup).expect("memory").0.into_inner()
+    file_of(|file| write(file, &snapshot.backup, versions(snapshot).into_iter().map(Ok)))
 }
 
 fn versions<'a>(snapshot: &Snapshot<'a>) -> Vec<VersionRef<'a>> {
@@ -114,9 +107,7 @@ fn sorts_by_key() {
 
 #[test]
 fn an_empty_store() {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).expect("memory");
-    writer.keys().finish().expect("memory");
-    let bytes = writer.finish(&Backup::default()).expect("memory").0.into_inner();
+    let bytes = file_of(|file| write(file, &Backup::default(), std::iter::empty()));
     let snapshot = Snapshot::open(&bytes).expect("sound");
     assert_eq!(snapshot.backup, Backup { revision: Revision::FIRST, ..Backup::default() });
     assert!(snapshot.by_key().expect("sound").next_into(&mut Vec::new()).is_none());
@@ -125,20 +116,21 @@ fn an_empty_store() {
 #[test]
 fn a_moved_revision_is_no_version() {
     let snapshot = Snapshot::open(of_etcd()).expect("sound");
-    let mut file = bbolt::Writer::new(Cursor::new(Vec::new())).expect("memory");
-    for (name, extra) in [("key", Some(revision(1021, 0))), ("meta", None)] {
-        let mut tree = file.bucket(name);
-        let bucket = snapshot.database.bucket(name.as_bytes()).expect("sound").expect("there");
-        for entry in bucket.entries() {
-            let entry = entry.expect("sound");
-            tree.put(entry.key, entry.value).expect("ascending");
+    let bytes = file_of(|file| {
+        for (name, extra) in [("key", Some(revision(1021, 0))), ("meta", None)] {
+            let mut tree = file.bucket(name);
+            let bucket = snapshot.database.bucket(name.as_bytes()).expect("sound").expect("there");
+            for entry in bucket.entries() {
+                let entry = entry.expect("sound");
+                tree.put(entry.key, entry.value).expect("ascending");
+            }
+            if let Some(key) = extra {
+                tree.put(&key, b"").expect("ascending");
+            }
+            tree.finish().expect("memory");
         }
-        if let Some(key) = extra {
-            tree.put(&key, b"").expect("ascending");
-        }
-        tree.finish().expect("memory");
-    }
-    let bytes = file.finish().expect("memory").0.into_inner();
+        Ok(())
+    });
     let moved = Snapshot::open(&bytes).expect("sound");
     assert_eq!(moved.backup.revision, Revision(1021));
     assert_eq!(versions(&moved), versions(&snapshot));
@@ -159,13 +151,13 @@ fn entries_that_make_no_sense() {
         (&revision(2, 0), b"\x0a\x01a\x10\x03\x18\x02\x20\x01", "the value's counts cannot be"),
     ];
     for (key, value, expected) in cases {
-        let mut file = bbolt::Writer::new(Cursor::new(Vec::new())).expect("memory");
-        let mut tree = file.bucket("key");
-        tree.put(key, value).expect("one");
-        tree.put(&[0xff; 17], put).expect("two");
-        tree.finish().expect("memory");
-        file.bucket("meta").finish().expect("memory");
-        let bytes = file.finish().expect("memory").0.into_inner();
+        let bytes = file_of(|file| {
+            let mut tree = file.bucket("key");
+            tree.put(key, value).expect("one");
+            tree.put(&[0xff; 17], put).expect("two");
+            tree.finish().expect("memory");
+            file.bucket("meta").finish()
+        });
         let database = Database::open(&bytes).expect("sound");
         let keys = database.bucket(b"key").expect("sound").expect("there");
         let mut versions = Versions { entries: keys.entries(), previous: (Revision::ZERO, 0) };
@@ -176,8 +168,7 @@ fn entries_that_make_no_sense() {
         assert_eq!(why, expected);
         assert!(versions.next().is_none(), "an error is the end");
     }
-    let bytes = bbolt::Writer::new(Cursor::new(Vec::new())).expect("memory").finish();
-    let bytes = bytes.expect("memory").0.into_inner();
+    let bytes = file_of(|_| Ok(()));
     assert_eq!(Snapshot::open(&bytes).map(drop), Err(Error::NoBucket("key")));
 }
 

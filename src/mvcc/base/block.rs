@@ -336,10 +336,16 @@ impl<'a> BlockView<'a> {
     /// The entry of version number `v`.
     #[inline]
     fn entry(&self, v: usize) -> Option<&'a [u8]> {
+        self.block.heap.get(self.entry_part(v)?)
+    }
+
+    /// The offsets of that entry in the heap, and so in the block.
+    #[inline]
+    pub(super) fn entry_part(&self, v: usize) -> Option<Range<usize>> {
         let start = self.block.places.get(v)?.at.to_native() as usize;
         let next = self.block.places.get(v + 1);
         let end = next.map_or(self.block.heap.len(), |next| next.at.to_native() as usize);
-        self.block.heap.get(start..end)
+        Some(start..end)
     }
 
     fn last_key(&self) -> &'a [u8] {

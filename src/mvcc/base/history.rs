@@ -4,7 +4,7 @@
 //! is reached.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Range;
 
 use super::super::version::{Position, VersionRef};
@@ -15,6 +15,10 @@ use crate::keys::{KeyRange, Revision};
 /// If the ranges have less than this part of a block's versions, these are sorted, instead of reading all versions of
 /// the block in its order.
 const PICKED_SHARE: usize = 8;
+
+/// How far [`ReadAhead`] prefetches. A version counts as a page at least, so these are at most 2,048 versions.
+const READ_AHEAD_BYTES: usize = 8 << 20;
+const PAGE_BYTES: usize = 4096;
 
 /// Iterates over versions in the order of their positions. After an error it skips the damaged block.
 ///
@@ -129,6 +133,32 @@ impl<'a> History<'a> {
 
     /// The next version, without moving past it. After an error the damaged block is skipped.
     pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, Corrupt>> {
+        self.find(|_, view, v| view.version(view.key_of(v), v))
+    }
+
+    /// Moves past the next version without reading it, and prefetches it. Returns its size in bytes.
+    fn prefetch(&mut self) -> Option<usize> {
+        let base = self.base;
+        let found = self.find(|block, view, v| {
+            let entry = view.entry_part(v)?;
+            // The key is stored with its first version.
+            let first = view.entry_part(view.versions_of(view.key_of(v)).start)?;
+            if first != entry {
+                base.will_read_part(block, first.start..first.start + 1);
+            }
+            base.will_read_part(block, entry.clone());
+            Some(entry.len())
+        });
+        self.advance();
+        found?.ok()
+    }
+
+    /// Calls `read` with block and number of the next version, and skips versions for which it returns `None`.
+    #[inline]
+    fn find<T>(
+        &mut self,
+        read: impl Fn(usize, BlockView<'a>, usize) -> Option<T>,
+    ) -> Option<Result<T, Corrupt>> {
         loop {
             let Reverse((_, at)) = *self.merge.next.peek()?;
             let view = match self.base.view(self.merge.sources[at].block) {
@@ -140,9 +170,9 @@ impl<'a> History<'a> {
             };
             match &self.merge.sources[at].walk {
                 Some(walk) => {
-                    let v = walk.current(view);
-                    match v.and_then(|v| view.version(view.key_of(v), v)) {
-                        Some(version) => return Some(Ok(version)),
+                    let block = self.merge.sources[at].block;
+                    match walk.current(view).and_then(|v| read(block, view, v)) {
+                        Some(found) => return Some(Ok(found)),
                         None => self.advance(),
                     }
                 }
@@ -175,6 +205,43 @@ impl<'a> Iterator for History<'a> {
             self.advance();
         }
         Some(shown)
+    }
+}
+
+/// All versions of a base that does not fit in memory, in the order of their positions.
+///
+/// That order is random on the disk. So a second [`History`], which reads only the columns of the blocks, runs ahead
+/// and prefetches the entries: the disk serves many reads concurrently instead of one page fault at a time.
+pub struct ReadAhead<'a> {
+    reader: History<'a>,
+    prefetcher: History<'a>,
+    /// The sizes of the versions between the two, and their sum.
+    prefetched: VecDeque<usize>,
+    prefetched_bytes: usize,
+}
+
+impl<'a> ReadAhead<'a> {
+    /// Begins with the oldest version.
+    #[must_use]
+    pub fn new(base: &'a Base) -> ReadAhead<'a> {
+        let all = || base.history(&[KeyRange::all()], Revision::ZERO, base.at());
+        let prefetched = VecDeque::new();
+        ReadAhead { reader: all(), prefetcher: all(), prefetched, prefetched_bytes: 0 }
+    }
+}
+
+impl<'a> Iterator for ReadAhead<'a> {
+    type Item = Result<VersionRef<'a>, Corrupt>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.prefetched_bytes < READ_AHEAD_BYTES
+            && let Some(bytes) = self.prefetcher.prefetch()
+        {
+            self.prefetched.push_back(bytes.max(PAGE_BYTES));
+            self.prefetched_bytes += bytes.max(PAGE_BYTES);
+        }
+        self.prefetched_bytes -= self.prefetched.pop_front().unwrap_or(0);
+        self.reader.next()
     }
 }
 

@@ -1,0 +1,92 @@
+use std::collections::BTreeMap;
+
+use futures_lite::future::{block_on, poll_once};
+
+use super::*;
+use crate::backup::etcd::Snapshot as EtcdSnapshot;
+use crate::checkpoint::Manifest;
+use crate::keys::{LeaseId, Revision};
+use crate::mvcc::VersionRef;
+use crate::mvcc::base::{Base, Mapped, ReadAhead};
+use crate::mvcc::build::{Builder, Memory};
+
+const KEYS: i64 = 2_000;
+
+/// Two versions of each key, 4 MB in all. The order of the revisions is not that of the keys.
+fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> Newest {
+    let mut memory = Memory::new(0);
+    let mut builder = Builder::new(&mut memory, Revision::ZERO);
+    for n in 0..KEYS {
+        let (key, value) = (n.to_be_bytes(), vec![n as u8; n as usize]);
+        let create = Revision(2 + n * 7919 % KEYS);
+        let (key, value, lease) = (&key[..], &value[..], LeaseId::NONE);
+        let first = VersionRef { key, value, create, modified: create, sub: 0, version: 1, lease };
+        let second = VersionRef { modified: Revision(create.0 + KEYS), version: 2, ..first };
+        builder.add(key, &[first, second]).expect("memory");
+    }
+    let blocks = builder.finish().expect("memory");
+    change(&mut memory.bytes);
+    let files = BTreeMap::from([(0, Arc::new(memory.bytes) as Mapped)]);
+    let at = Revision(1 + 2 * KEYS);
+    let base = Arc::new(Base::open(at, blocks.clone(), files).expect("valid rows"));
+    let newest = Newest::default();
+    let manifest = Arc::new(Manifest { at, blocks, ..Manifest::default() });
+    newest.set(Some(Found { manifest, base }));
+    newest
+}
+
+fn backups(newest: &Newest) -> Backups {
+    Backups::new(PathBuf::new(), newest.clone())
+}
+
+#[test]
+fn etcds_format_has_all_versions_in_the_order_of_their_revisions() {
+    let newest = checkpoint(|_| ());
+    let mut backup = block_on(backups(&newest).open(Format::Etcd)).expect("a backup");
+    let chunks = std::iter::repeat_with(|| block_on(backup.read()).expect("a chunk"));
+    let file: Vec<u8> = chunks.take_while(|chunk| !chunk.is_empty()).flatten().collect();
+    assert_eq!(file.len() as u64, backup.len_bytes());
+    let snapshot = EtcdSnapshot::open(&file).expect("etcd's format");
+    snapshot.check().expect("valid");
+    let found: Vec<_> = snapshot.versions().map(|version| version.expect("valid")).collect();
+    assert!(found.iter().map(|version| version.modified.0).eq(2..2 + 2 * KEYS));
+    let base = newest.get().expect("a checkpoint").base;
+    assert!(ReadAhead::new(&base).map(|version| version.expect("valid")).eq(found));
+}
+
+#[test]
+fn a_corrupt_checkpoint_is_not_converted() {
+    let newest = checkpoint(|bytes| bytes[3_000_000] ^= 1);
+    let error = block_on(backups(&newest).open(Format::Etcd)).err().expect("corrupt");
+    assert!(error.to_string().ends_with("wrong checksum"), "{error}");
+}
+
+#[test]
+fn a_cancelled_conversion_releases_its_slot() {
+    let newest = checkpoint(|_| ());
+    drop(block_on(poll_once(backups(&newest).open(Format::Etcd))));
+    let mut started = block_on(backups(&newest).open(Format::Etcd)).expect("a backup");
+    block_on(started.read()).expect("a chunk");
+    drop(started);
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while Arc::weak_count(&newest.0) > 0 {
+        assert!(Instant::now() < deadline, "the threads do not exit");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+#[test]
+fn a_member_sends_only_some_backups_at_the_same_time() {
+    let newest = checkpoint(|_| ());
+    let cores = [(); 2].map(|()| backups(&newest));
+    let formats = [Format::Etcd, Format::Native];
+    let mut open: Vec<_> = (0..READING_MAX)
+        .map(|number| block_on(cores[number % 2].open(formats[number % 2])).expect("not too many"))
+        .collect();
+    for (core, format) in cores.iter().zip(formats) {
+        let refusal = block_on(core.open(format)).err().expect("too many");
+        assert_eq!(refusal.to_string(), "etcdserver: too many requests");
+    }
+    drop(open.pop());
+    assert!(block_on(cores[0].open(Format::Etcd)).is_ok());
+}
