@@ -84,6 +84,41 @@ fn the_store_is_never_smaller_than_what_is_in_use() {
     assert_share("deleted, with its history");
 }
 
+/// OpenShift defragments a member as long as 45 % of `dbSize` are not in use.
+#[test]
+fn only_garbage_looks_free_and_a_defragmentation_removes_it() {
+    let server = Server::start();
+    let call = |path: &str, body: Value| {
+        let (status, answer) = server.call(path, &body);
+        assert_eq!(status, 200, "{answer}");
+        answer
+    };
+    let sizes = || {
+        let status = status(&server);
+        (number(&status, "dbSize"), number(&status, "dbSizeInUse"))
+    };
+    let defragment = || {
+        call("/v3/maintenance/defragment", json!({}));
+        let (size, in_use) = sizes();
+        assert!(size > 0 && in_use == size, "{in_use} of {size} bytes in use");
+        size
+    };
+    defragment();
+    for value in ["", "small", &"large".repeat(200)] {
+        let mut revision = Value::Null;
+        for n in 0..40 {
+            let put = |k| json!({"request_put": {"key": b64(format!("{}/{k}", n % 10)), "value": b64(value)}});
+            let txn = json!({"success": (0..100).map(put).collect::<Vec<_>>()});
+            revision = call("/v3/kv/txn", txn)["header"]["revision"].clone();
+        }
+        let with_history = defragment();
+        call("/v3/kv/compaction", json!({"revision": revision, "physical": true}));
+        let (size, in_use) = sizes();
+        assert!(size == with_history && in_use < size * 6 / 10, "{in_use} of {size} bytes in use");
+        assert!(defragment() < with_history * 6 / 10);
+    }
+}
+
 #[test]
 fn a_full_store_refuses_to_grow_until_it_is_emptied_and_the_alarm_disarmed() {
     let mut server = limited();

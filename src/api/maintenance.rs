@@ -185,8 +185,7 @@ impl Api {
             raft_term: status.raft_term,
             raft_applied_index: status.raft_applied_index,
             errors,
-            // JSON leaves out zeros, and scripts expect the field: in etcd, even an empty store uses some KiB.
-            db_size_in_use: status.db_in_use_bytes.max(1),
+            db_size_in_use: status.db_in_use_bytes,
             is_learner,
             storage_version: ETCD_CLUSTER_VERSION.to_owned(),
             db_size_quota: self.settings.quota_bytes,

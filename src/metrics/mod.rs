@@ -202,7 +202,9 @@ pub struct Core {
     pub collected: Number,
     /// Bytes of all keys and values that were put.
     pub put_bytes: Number,
-    /// Bytes allocated for this core's part of the store.
+    /// Memory and checkpoint bytes of this core's part of the store.
+    pub allocated_bytes: Number,
+    /// Key and value bytes of that part, including garbage.
     pub db_bytes: Number,
     /// The part of `db_bytes` that is in use.
     pub db_in_use_bytes: Number,

@@ -79,6 +79,8 @@ impl Page<'_> {
         self.answered();
         let name = "cored_requests_in_flight";
         self.summed_gauge(name, "Requests without an answer.", |core| &core.in_flight);
+        let name = "cored_store_allocated_bytes";
+        self.summed_gauge(name, "Memory and checkpoint of the store.", |c| &c.allocated_bytes);
         self.histogram(
             "cored_wal_commit_duration_seconds",
             "Durable group writes, fine buckets.",
@@ -191,7 +193,7 @@ impl Page<'_> {
             &c.wal_bytes
         });
         let name = "etcd_mvcc_db_total_size_in_bytes";
-        self.summed_gauge(name, "Bytes allocated for the store.", |c| &c.db_bytes);
+        self.summed_gauge(name, "Bytes of keys and values, including garbage.", |c| &c.db_bytes);
         let name = "etcd_mvcc_db_total_size_in_use_in_bytes";
         self.summed_gauge(name, "Bytes of the store in use.", |c| &c.db_in_use_bytes);
         self.counted("etcd_mvcc_delete_total", "Deletes seen.", |core| &core.deletes);

@@ -326,6 +326,14 @@ impl Store {
         self.grown_bytes
     }
 
+    /// Key and value bytes of all versions, including garbage that only a checkpoint removes. O(1).
+    #[must_use]
+    pub fn logical_bytes(&self) -> usize {
+        self.active.logical_bytes()
+            + self.frozen().map_or(0, |layer| layer.logical_bytes())
+            + self.base.logical_bytes()
+    }
+
     /// Key and value bytes of all versions that are not garbage. O(1).
     ///
     /// Exact for versions in memory. Garbage in the base is estimated from averages until the next checkpoint

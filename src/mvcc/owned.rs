@@ -26,6 +26,7 @@ pub(super) struct OwnedBase {
 #[derive(Clone, Copy, Default)]
 struct OwnedSizes {
     file_bytes: u64,
+    logical_bytes: u64,
     bytes_in_use: u64,
     /// Average key and value bytes of a version, of the whole base.
     average_bytes: u64,
@@ -68,6 +69,11 @@ impl OwnedBase {
     /// Bytes of its blocks, including garbage.
     pub(super) fn file_bytes(&self) -> usize {
         self.sizes.file_bytes as usize
+    }
+
+    /// Key and value bytes, including garbage.
+    pub(super) fn logical_bytes(&self) -> usize {
+        self.sizes.logical_bytes as usize
     }
 
     /// Key and value bytes without garbage, which is estimated.
@@ -215,6 +221,7 @@ impl OwnedBase {
             };
             for row in blocks[first..].iter().take_while(own) {
                 sizes.file_bytes += u64::from(row.len);
+                sizes.logical_bytes += row.bytes;
                 sizes.bytes_in_use += row.bytes - garbage_bytes(row, collected);
             }
         }

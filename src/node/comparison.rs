@@ -205,7 +205,8 @@ async fn compare_compacted(
         return Ok(());
     }
     let status = status(queue).await?;
-    let is_large = status.db_bytes as u64 > shared.memory_bytes / 2;
+    let checkpoint_bytes = shared.newest.get().map_or(0, |found| found.base.file_bytes());
+    let is_large = checkpoint_bytes.max(status.db_bytes as u64) > shared.memory_bytes / 2;
     if is_large || status.members.len() == 1 {
         return Ok(());
     }

@@ -66,6 +66,7 @@ impl Counting {
 }
 
 fn note_stats(metrics: &metrics::Core, stats: &CoreStats) {
+    metrics.allocated_bytes.set(stats.allocated_bytes as u64);
     metrics.db_bytes.set(stats.bytes as u64);
     metrics.db_in_use_bytes.set(stats.bytes_in_use as u64);
     metrics.keys.set(stats.keys as u64);

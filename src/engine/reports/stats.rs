@@ -3,12 +3,18 @@
 use crate::engine::Engine;
 use crate::keys::Revision;
 
+/// The size of an empty store. It is not 0, as in etcd: scripts divide by it, and JSON omits zeros.
+const EMPTY_BYTES: usize = 4096;
+
 /// See the module's documentation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreStats {
-    /// Bytes allocated.
+    /// Memory of the versions and share of the checkpoint, with indexes and other overhead.
+    pub allocated_bytes: usize,
+    /// `dbSize`: bytes of keys and values, the unit of the quota. Overhead is not counted, because operators take the
+    /// difference from `bytes_in_use` for what a defragmentation frees.
     pub bytes: usize,
-    /// Of those, bytes that are not garbage.
+    /// `dbSizeInUse`: the part of `bytes` that is not garbage.
     pub bytes_in_use: usize,
     /// Keys that have a value.
     pub keys: usize,
@@ -44,7 +50,10 @@ impl Engine {
     #[must_use]
     pub fn stats(&self) -> CoreStats {
         let coordinator = self.coordinator.as_deref();
+        let empty_bytes = coordinator.map_or(0, |_| EMPTY_BYTES);
         let mut stats = CoreStats {
+            bytes: empty_bytes,
+            bytes_in_use: empty_bytes,
             compacted: self.core.control.compacted,
             collected: self.garbage.collected,
             leases_expired: coordinator.map_or(0, |it| it.leases.ends.expired),
@@ -60,12 +69,9 @@ impl Engine {
         for state in &self.core.lanes {
             stats.keys += state.shard.store().keys();
             stats.put_bytes += state.shard.store().put_bytes();
-            // A checkpoint stores a key once for all its versions, so it can be smaller than the
-            // key and value bytes in use. `etcdctl endpoint status` would then print a negative
-            // share.
-            let bytes_in_use = state.shard.store().bytes_in_use();
-            stats.bytes += state.shard.store().bytes().max(bytes_in_use);
-            stats.bytes_in_use += bytes_in_use;
+            stats.allocated_bytes += state.shard.store().bytes();
+            stats.bytes += state.shard.store().logical_bytes();
+            stats.bytes_in_use += state.shard.store().bytes_in_use();
             stats.raft_index += state.group.last_index();
             stats.raft_applied += state.group.commit_index();
         }
