@@ -4,6 +4,9 @@
 
 mod common;
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
 use common::Server;
 use common::http::b64;
 use serde_json::{Value, json};
@@ -202,4 +205,32 @@ fn history_is_compacted_automatically() {
     let (status, answer) = server.call("/v3/kv/range", &old);
     assert_eq!((status, answer["code"].as_i64()), (400, Some(11)));
     assert_eq!(server.get("a").as_deref(), Some("3"));
+}
+
+/// The bytes that a file or a directory takes on the disk.
+fn disk_bytes(path: &Path) -> u64 {
+    let inside = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let own = path.metadata().map_or(0, |found| found.blocks() * 512);
+    own + inside.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
+}
+
+/// etcd takes 123 MiB.
+#[test]
+fn a_small_store_needs_little_disk_however_much_is_written() {
+    if common::stand_in() {
+        return;
+    }
+    let server = Server::start();
+    let value = "v".repeat(100_000);
+    for _ in 0..5 {
+        let from = server.process.output.text().len();
+        // 20 MB of log.
+        for _ in 0..200 {
+            let compact = json!({"revision": server.put("lease", &value), "physical": true});
+            assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200);
+        }
+        assert!(server.process.output.wait_for("made a checkpoint", from));
+        let used = disk_bytes(&server.place.data());
+        assert!(used < 100 << 20, "{used} bytes");
+    }
 }

@@ -528,7 +528,7 @@ pub const FLAGS: &[Flag] = &[
         "268435456",
         Form::Count,
         "A checkpoint is made after this many bytes of log, or when new data needs an eighth of the\n\
-         memory. Without the flag, the log may also grow to half the size of the last checkpoint.",
+         memory. Without the flag, the limit is lower for a small store and higher for a large one.",
     ),
     own(
         "io",

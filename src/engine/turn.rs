@@ -48,8 +48,8 @@ pub struct Setup {
     pub log_bytes: u64,
     /// The next checkpoint is due when the logs have grown by this many bytes.
     pub checkpoint_bytes: u64,
-    /// Whether that is raised to half the size of the last checkpoint, so that a large one is not written again for every
-    /// small log.
+    /// Whether that follows the size of the store. It is raised to half the size of the last checkpoint, so that a large
+    /// one is not written again for every small log. A small store makes early checkpoints, so that it needs little disk.
     pub logs_scale: bool,
     /// It is also due when the versions that were written since the last one need this much memory.
     pub memory_bytes_max: u64,

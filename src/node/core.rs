@@ -250,6 +250,7 @@ impl<D: Disk> Drive<D> {
             }
             self.load.adapt(metrics, now_ms);
             self.counting.tick(engine, metrics, now_ms);
+            reserve.set_store_bytes(metrics.allocated_bytes.get());
             links.tick();
             queue.set_alone(links.is_alone());
             *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
@@ -364,6 +365,7 @@ impl<D: Disk> Drive<D> {
         if let Some(cuts) = self.effects.recycle.take()
             && let Some(first) = retained.first_needed(&cuts, log.durable().0)
         {
+            reserve.end_cycle(log)?;
             log.recycle_below(first)?;
             retained.recycled_below(log.oldest_segment());
         }

@@ -4,18 +4,21 @@
 //! removed, so that both can continue with its space. Core 0 tells the engine that the disk is full. The file is made
 //! again when there is enough free space; then the disk is not full any more.
 //!
-//! The reserve grows with the store, so that a small store needs little:
+//! The reserve grows and shrinks with the store, so that a small store needs little:
 //!
 //! ```text
-//! size =  2 × logs              for their next segments, at most 64 MiB for each core
-//!       + logs + checkpoint     for the next checkpoint, at most --checkpoint-wal-bytes and 256 MiB
+//! size =  segments + 2 × store  for the logs, at most 64 MiB for each core
+//!       + store                 for the next checkpoint, at most --checkpoint-wal-bytes and 256 MiB
 //!       rounded up to a power of two, at least 16 MiB, at most an eighth of the file system
 //! ```
 //!
-//! A log that is still in its first segment is not counted.
+//! `segments` is the latest segment of each log, which is the size of its next one on a full disk. A log that is still
+//! in its first segment is not counted. `store` is the checkpoint and the memory of the newer versions. The size of the
+//! logs is no measure for the next checkpoint, because they may consist of padding and of compacted history.
 //!
 //! If the logs are in another file system than the data directory, each of them has a reserve for its part.
 
+use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -32,7 +35,6 @@ use std::time::Duration;
 use cored_wal::disk::is_full;
 use cored_wal::{Disk, Log, Options, segment};
 
-use super::checkpoints;
 use super::files::{self, FILE_MODE};
 
 pub(crate) const RESERVE: &str = "reserve";
@@ -48,6 +50,10 @@ const FREE_PARTS: u64 = 4;
 
 /// Enough for the start of a small store and for its checkpoint.
 const RESERVE_BYTES_MIN: u64 = 16 << 20;
+
+/// The thread is woken when a core's part of the store has grown by an eighth and this much. A reserve shrinks in steps of
+/// this size: on ext4 with `discard`, durable writes wait while space is freed.
+const STEP_BYTES: u64 = 1 << 20;
 
 /// After the reserve was given back, the thread checks for free space this often.
 const LOOK: Duration = Duration::from_secs(5);
@@ -78,18 +84,21 @@ struct State {
     again: AtomicU64,
     /// A reserve is missing, or too small.
     short: AtomicBool,
-    /// The logs have grown, so the reserves may have to grow.
+    /// The logs or the store have grown, so the reserves may have to grow.
     grown: AtomicBool,
+    /// There is a new checkpoint, so the reserves may shrink. Before the first one, not all cores may have reported.
+    may_shrink: AtomicBool,
+    /// The sum of what the cores have passed to [`LogReserve::set_store_bytes`].
+    store_bytes: AtomicU64,
     wal_dir: PathBuf,
-    checkpoint_dir: PathBuf,
 }
 
 /// Disk space of the store, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct Used {
-    /// The segments of all logs, without the first one of each.
-    logs: u64,
-    image: u64,
+    /// The latest segment of each log, unless it is the first one.
+    segments: u64,
+    store: u64,
 }
 
 /// Starts the thread that manages the reserves.
@@ -126,7 +135,7 @@ impl DiskReserve {
             let logs = Reserve { directory: wal_dir.to_owned(), logs_bytes, checkpoint_bytes: 0 };
             vec![Reserve { logs_bytes: 0, ..data }, logs]
         };
-        let (reserve, reserve_thread) = DiskReserve::of(reserves, data_dir, wal_dir);
+        let (reserve, reserve_thread) = DiskReserve::of(reserves, wal_dir);
         let is_full = |reserve: &Reserve| {
             free(existing(&reserve.directory)).is_ok_and(|free| free < segment_bytes())
         };
@@ -136,7 +145,7 @@ impl DiskReserve {
         (reserve, reserve_thread)
     }
 
-    fn of(reserves: Vec<Reserve>, data_dir: &Path, wal_dir: &Path) -> (DiskReserve, ReserveThread) {
+    fn of(reserves: Vec<Reserve>, wal_dir: &Path) -> (DiskReserve, ReserveThread) {
         let (full, received) = mpsc::sync_channel(1);
         let state = Arc::new(State {
             reserves: Mutex::new(reserves),
@@ -146,7 +155,8 @@ impl DiskReserve {
             short: AtomicBool::new(false),
             grown: AtomicBool::new(false),
             wal_dir: wal_dir.to_owned(),
-            checkpoint_dir: data_dir.join(checkpoints::DIRECTORY),
+            may_shrink: AtomicBool::new(false),
+            store_bytes: AtomicU64::new(0),
         });
         (DiskReserve { state: Arc::clone(&state), full }, ReserveThread { state, full: received })
     }
@@ -191,7 +201,7 @@ impl ReserveThread {
                 };
                 match next {
                     Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.give_back()),
-                    Ok(()) if state.grown.swap(false, SeqCst) => state.grow(),
+                    Ok(()) if state.grown.swap(false, SeqCst) => state.resize(),
                     Ok(()) => {}
                     Err(RecvTimeoutError::Timeout) => state.look(),
                     Err(RecvTimeoutError::Disconnected) => return,
@@ -263,11 +273,20 @@ impl State {
         self.make_all(&self.reserves())
     }
 
-    /// Called when the logs have grown: enlarges the reserves, unless they were given back.
-    fn grow(&self) {
+    /// Adapts the reserves to the size of logs and store, unless they were given back.
+    fn resize(&self) {
         let reserves = self.reserves();
-        if !self.short.load(SeqCst) {
-            self.make_all(&reserves);
+        if self.short.load(SeqCst) {
+            return;
+        }
+        self.make_all(&reserves);
+        if self.may_shrink.swap(false, SeqCst) {
+            for reserve in reserves.iter() {
+                if let Err(error) = reserve.shrink(self.used()) {
+                    let path = reserve.path();
+                    tracing::warn!(path = %path.display(), %error, "cannot shrink the reserve");
+                }
+            }
         }
     }
 
@@ -300,13 +319,16 @@ impl State {
 
     fn used(&self) -> Used {
         let entries = fs::read_dir(&self.wal_dir).into_iter().flatten().flatten();
-        let segments = entries.filter(|entry| {
+        let segments = entries.filter_map(|entry| {
             let name = entry.file_name();
-            let parsed = name.to_str().and_then(segment::parse_name);
-            parsed.is_some_and(|(_, segment, suffix)| segment > 1 && suffix == "wal")
+            let (log, segment, suffix) = segment::parse_name(name.to_str()?)?;
+            (segment > 1 && suffix == "wal").then(|| ((log, segment), entry.path()))
         });
-        let logs = segments.map(|entry| files::disk_bytes(&entry.path())).sum();
-        Used { logs, image: files::disk_bytes(&self.checkpoint_dir) }
+        let sorted: BTreeMap<_, _> = segments.collect();
+        let latest: BTreeMap<_, _> =
+            sorted.into_iter().map(|((log, _), path)| (log, path)).collect();
+        let segments = latest.values().map(|path| files::disk_bytes(path)).sum();
+        Used { segments, store: self.store_bytes.load(SeqCst) }
     }
 }
 
@@ -327,8 +349,8 @@ impl Reserve {
 
     /// The size that it should have in a file system of `size` bytes.
     fn wanted(&self, used: Used, size: u64) -> u64 {
-        let segments = (2 * used.logs).min(self.logs_bytes);
-        let wanted = segments + (used.logs + used.image).min(self.checkpoint_bytes);
+        let segments = (used.segments + 2 * used.store).min(self.logs_bytes);
+        let wanted = segments + used.store.min(self.checkpoint_bytes);
         let most =
             (self.logs_bytes + self.checkpoint_bytes).min((size / PARTS).max(segment_bytes()));
         wanted.next_power_of_two().min(most).max(RESERVE_BYTES_MIN)
@@ -363,6 +385,20 @@ impl Reserve {
         made.map(|()| Made::Now(bytes))
     }
 
+    /// Truncates it if it has more than twice the size that it should have.
+    fn shrink(&self, used: Used) -> io::Result<()> {
+        let (mut bytes, wanted) = (self.bytes(), self.wanted(used, space(&self.directory)?.size));
+        if bytes > 2 * wanted {
+            let file = OpenOptions::new().write(true).open(self.path())?;
+            while bytes > wanted {
+                bytes = (bytes - STEP_BYTES).max(wanted);
+                file.set_len(bytes)?;
+                file.sync_all()?;
+            }
+        }
+        Ok(())
+    }
+
     /// Removes the file. Returns how many bytes that has freed.
     fn give_back(&self) -> io::Result<u64> {
         let bytes = fs::metadata(self.path()).map_or(0, |found| found.blocks() * 512);
@@ -384,6 +420,10 @@ pub(crate) struct LogReserve {
     refused: u64,
     /// Number of segments that the log has begun.
     segments: u64,
+    /// This core's part of [`State::store_bytes`].
+    store_bytes: u64,
+    /// Whether there was a checkpoint since that was set.
+    has_checkpointed: bool,
     keeps_spares: bool,
     stuck_since_ms: Option<u64>,
     open_again_ms: u64,
@@ -399,6 +439,8 @@ impl LogReserve {
             again,
             refused,
             segments,
+            store_bytes: 0,
+            has_checkpointed: false,
             keeps_spares: true,
             stuck_since_ms: None,
             open_again_ms: 0,
@@ -447,6 +489,28 @@ impl LogReserve {
         }
         let since_ms = *self.stuck_since_ms.get_or_insert(now_ms);
         if log.is_stuck() && now_ms >= since_ms + STUCK_MS { log.give_up() } else { Ok(()) }
+    }
+
+    /// Called after each checkpoint: the log and the reserves may shrink.
+    ///
+    /// # Errors
+    /// The log has failed.
+    pub(crate) fn end_cycle<D: Disk>(&mut self, log: &mut Log<D>) -> Result<(), cored_wal::Error> {
+        self.has_checkpointed = true;
+        log.end_cycle()
+    }
+
+    /// Called several times a second with the memory and the checkpoint bytes of this core's part of the store.
+    pub(crate) fn set_store_bytes(&mut self, bytes: u64) {
+        let has_checkpointed = std::mem::take(&mut self.has_checkpointed);
+        if has_checkpointed || bytes >= self.store_bytes + self.store_bytes / 8 + STEP_BYTES {
+            let state = &self.reserve.state;
+            let before = std::mem::replace(&mut self.store_bytes, bytes);
+            state.store_bytes.fetch_add(bytes.wrapping_sub(before), SeqCst);
+            state.may_shrink.fetch_or(has_checkpointed, SeqCst);
+            state.grown.store(true, SeqCst);
+            self.reserve.wake();
+        }
     }
 
     /// Whether the disk is full now, if that has changed since the last call.

@@ -33,6 +33,9 @@ const START_BYTES: u64 = 128 << 20;
 /// The smallest limit for the size of segments.
 const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 
+/// The first segments of all logs together have the size of this many groups, 8 MiB, unless there are more than 16 cores.
+const FIRST_SEGMENT_GROUPS: u64 = 32;
+
 /// One open log for each core, and the state that was recovered from all logs.
 pub(crate) struct Logs {
     /// Log n belongs to core n.
@@ -84,6 +87,8 @@ pub(crate) struct Disks {
     way: Way,
     /// Size of the largest new segments.
     segment_bytes: u64,
+    /// Size of the smallest ones, in groups.
+    first_segment_groups: u64,
 }
 
 impl Disks {
@@ -102,7 +107,8 @@ impl Disks {
         };
         let directory = Directory::open(path).map_err(failed)?;
         let found = directory.logs().map_err(failed)?;
-        Ok((Disks { directory, way, segment_bytes: Options::default().segment_bytes }, found))
+        let Options { segment_bytes, first_segment_groups, .. } = Options::default();
+        Ok((Disks { directory, way, segment_bytes, first_segment_groups }, found))
     }
 
     fn disk(&self, log: u16) -> Result<DirectDisk, cored_wal::Error> {
@@ -154,6 +160,7 @@ pub(crate) fn open(
     let cores = config.cores;
     let (mut disks, found) = all(data_dir, &config.wal_dir, way)?;
     disks.segment_bytes = segment_bytes(cores, config.checkpoint_wal_bytes);
+    disks.first_segment_groups = (FIRST_SEGMENT_GROUPS / u64::from(cores)).clamp(2, 16);
     // The first start notes its logs before it writes records.
     if data_dir.identity().logs == 0 {
         refuse_records(&disks, &found, data_dir.identity().owner())?;
@@ -423,7 +430,8 @@ fn read(
         warn_of(disk.medium(), disks.directory.path());
     }
     let options = options(data_dir.identity().owner(), number);
-    let options = Options { segment_bytes: disks.segment_bytes, ..options };
+    let Disks { segment_bytes, first_segment_groups, .. } = *disks;
+    let options = Options { segment_bytes, first_segment_groups, ..options };
     let opened = Log::open(disk, options, |record| {
         if usize::from(record.lane) >= lanes.readers.len() {
             return stranger = Some(record.lane);

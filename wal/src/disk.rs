@@ -139,6 +139,15 @@ pub trait Disk {
     /// The error of the operating system.
     fn keep_spares(&mut self, keep: bool) -> io::Result<()>;
 
+    /// Limits the total size of the files that are kept for reuse. Files beyond it are removed, and
+    /// each may be reported as a retired segment. A disk that keeps few files may ignore this.
+    ///
+    /// # Errors
+    /// The error of the operating system.
+    fn limit_spares(&mut self, _bytes_max: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     /// From now on, does deferred background work at once.
     fn hurry(&mut self) {}
 

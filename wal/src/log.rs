@@ -16,6 +16,7 @@ use crate::segment::{self, FIRST_FRAME, SegmentHeader};
 
 mod begin;
 mod full;
+mod sizing;
 mod stats;
 
 use begin::{first_segment, make_safe, retire_small_segments};
@@ -48,6 +49,7 @@ pub struct Log<D> {
     asks_again: bool,
     epoch: u64,
     segments: Segments,
+    cycle: sizing::Cycle,
     carried: BTreeMap<(u16, u8), Box<[u8]>>,
     failed: Option<Error>,
     stats: Stats,
@@ -163,6 +165,7 @@ impl<D: Disk> Log<D> {
             asks_again: false,
             epoch,
             segments: Segments { begins: found.begins, headed: found.headed, carries_from: 0 },
+            cycle: sizing::Cycle::default(),
             carried: found.carried,
             failed: None,
             stats: Stats::default(),
@@ -593,7 +596,7 @@ impl<D: Disk> Log<D> {
             return Ok(());
         }
         let last = self.ready.back().unwrap_or(&self.current.header);
-        let (next, bytes) = (last.segment + 1, self.options.next_segment_bytes(last.segment_bytes));
+        let (next, bytes) = (last.segment + 1, self.next_segment_bytes(last.segment_bytes));
         let header = SegmentHeader::new(&self.options, next, bytes, self.epoch);
         let result = self.disk.prepare(next, bytes, header.encode());
         self.preparing = Some(header);

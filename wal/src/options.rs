@@ -32,10 +32,11 @@ pub struct Options {
     pub log: u16,
     /// The owner of the log.
     pub owner: Owner,
-    /// Size of the largest segment files, a multiple of 4 KiB. The first segment of a log has the
-    /// size of 16 groups, each later one twice the size of the one before, up to this limit: so a
-    /// log that is hardly used needs little space.
+    /// Size of the largest segment files, a multiple of 4 KiB. Segments grow up to this limit with
+    /// the use of the log; see [`Log::end_cycle`](crate::Log::end_cycle).
     pub segment_bytes: u64,
+    /// Size of the first and smallest segment, in multiples of `group_bytes_max`; at least 2.
+    pub first_segment_groups: u64,
     /// The largest single write, without the carried state at the head of a segment. A multiple of
     /// 4 KiB, at most half a segment. Longer records are split.
     pub group_bytes_max: usize,
@@ -57,6 +58,7 @@ impl Default for Options {
             log: 0,
             owner: Owner::default(),
             segment_bytes: 64 << 20,
+            first_segment_groups: 16,
             group_bytes_max: 256 << 10,
             in_flight_max: 2,
             second_write_bytes: 16 << 10,
@@ -77,12 +79,7 @@ impl Options {
 
     /// Size of the first segment, which is the smallest.
     pub(crate) fn first_segment_bytes(&self) -> u64 {
-        self.segment_bytes.min(16 * self.group_bytes_max as u64)
-    }
-
-    /// Size of the segment after one of `last_bytes`.
-    pub(crate) fn next_segment_bytes(&self, last_bytes: u64) -> u64 {
-        self.segment_bytes.min((2 * last_bytes).max(self.first_segment_bytes()))
+        self.segment_bytes.min(self.first_segment_groups * self.group_bytes_max as u64)
     }
 
     /// # Errors
@@ -103,6 +100,7 @@ impl Options {
                 group >= block && group <= self.segment_bytes / 2,
                 "group_bytes_max must lie between 4 KiB and half a segment",
             ),
+            (self.first_segment_groups >= 2, "first_segment_groups must be at least 2"),
             ((1..=2).contains(&self.in_flight_max), "in_flight_max must be 1 or 2"),
         ];
         rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(Error::Options(rule)))

@@ -50,6 +50,7 @@ in_both_ways! {
     retired_segments_are_used_again_and_few_are_kept
     more_retired_segments_than_spares_are_removed
     spares_that_are_too_small_are_removed
+    a_log_that_has_become_idle_keeps_no_spares
     removed_files_release_their_blocks_in_small_parts
     a_new_segment_does_not_wait_for_removed_files
     on_a_full_disk_files_are_removed_at_once
@@ -241,7 +242,7 @@ fn spares_that_are_too_small_are_removed(way: Way) {
     let growing = Options { segment_bytes: 512 << 10, ..small() };
     let (mut log, ..) = open(&directory, way, &growing);
     let mut sizes = BTreeSet::new();
-    while log.position().segment < 9 {
+    while log.position().segment < 14 {
         log.append(0, 1, &[&[5; 7000]]);
         log.flush().unwrap();
         log.recycle_below(log.position().segment).unwrap();
@@ -250,6 +251,24 @@ fn spares_that_are_too_small_are_removed(way: Way) {
         sizes = names(&directory).into_iter().map(lens).collect();
     }
     assert_eq!(sizes, BTreeSet::from([512]));
+    log.close().unwrap();
+}
+
+fn a_log_that_has_become_idle_keeps_no_spares(way: Way) {
+    let scratch = scratch();
+    let directory = Directory::open(scratch.path().join("wal")).unwrap();
+    let (mut log, ..) = open(&directory, way, &small());
+    while log.position().segment < 5 {
+        log.append(0, 1, &[&[5; 7000]]);
+        log.flush().unwrap();
+    }
+    for spares in [4, 0] {
+        log.end_cycle().unwrap();
+        log.recycle_below(5).unwrap();
+        wait_until_idle(&mut log, || ());
+        let files = names(&directory);
+        assert_eq!(files.iter().filter(|name| name.ends_with(".spare")).count(), spares);
+    }
     log.close().unwrap();
 }
 

@@ -46,6 +46,16 @@ const FULL_LOG_BYTES: u64 = 16 << 20;
 /// core takes about a second.
 const MOVED_BYTES_MAX: u64 = 512 << 20;
 
+/// A checkpoint is made early, only to keep the logs small, when they are this much larger than the store.
+const EARLY_LOG_BYTES: u64 = 16 << 20;
+
+/// Early checkpoints write at most this many bytes for each millisecond in which clients write: 1 MB/s. So they take
+/// well below 1 % of a CPU, and a store that grows faster than that has none.
+const EARLY_BYTES_PER_MS: u64 = 1_000;
+
+/// Clients count as writing from when the logs have grown by this much since the last checkpoint.
+const WRITING_LOG_BYTES: u64 = 1 << 20;
+
 /// The state of checkpoints on the coordinator: the one that is being made, and what decides when
 /// the next one begins.
 #[derive(Default)]
@@ -75,6 +85,10 @@ pub struct Checkpointing {
     /// A checkpoint should be made before it is due, because the logs have void records. After a
     /// recorded epoch has voided them, a start must read the logs twice.
     wanted: bool,
+    /// Since when the logs have had [`WRITING_LOG_BYTES`].
+    writing_since_ms: Option<u64>,
+    /// The checkpoint that is being made is an early one; see [`EARLY_LOG_BYTES`].
+    is_early: bool,
     /// During a downgrade: the older release can read the newest checkpoint, or the one that is being made.
     is_older: bool,
     /// How many bytes the clients of each core may write in a second, if that is limited.
@@ -159,6 +173,15 @@ impl Checkpointing {
     /// Whether the next checkpoint takes little time.
     fn is_quick(&self) -> bool {
         self.base_bytes() + self.grown.log_bytes <= QUICK_MAX_BYTES
+    }
+
+    /// Whether an early checkpoint is due for a store with `in_use` bytes.
+    fn is_early_due(&self, in_use: u64, now_ms: u64) -> bool {
+        let store_bytes = in_use.max(self.base_bytes());
+        let is_cheap = |since_ms| now_ms >= since_ms + store_bytes / EARLY_BYTES_PER_MS;
+        self.logs_scale
+            && self.grown.log_bytes >= store_bytes + EARLY_LOG_BYTES
+            && self.writing_since_ms.is_some_and(is_cheap)
     }
 
     /// In the stage `AwaitingWatermark`: the revision that W must reach.
@@ -262,6 +285,9 @@ impl Checkpointing {
                 ];
                 if let Some((_, reason)) = reasons.iter().find(|(holds, _)| *holds) {
                     self.decide(reason, core, fx);
+                } else if self.is_early_due(in_use, core.now_ms()) {
+                    self.decide("the logs are much larger than the store", core, fx);
+                    self.is_early = true;
                 }
             }
             Stage::Building { build, retry_at_ms }
@@ -307,6 +333,7 @@ impl Checkpointing {
         let Growth { log_bytes, memory_bytes } = self.grown;
         let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
         fx.notes.push(Note::Decision(decision));
+        self.is_early = false;
         self.begin(core, fx);
     }
 
@@ -331,6 +358,7 @@ impl Checkpointing {
         fx: &mut Effects,
     ) {
         self.frozen.add(std::mem::take(&mut self.grown));
+        self.writing_since_ms = None;
         let Stage::Marking { missing, cuts, reach, again } = &mut self.stage else {
             unreachable!("cores report cuts only when asked")
         };
@@ -432,7 +460,8 @@ impl Checkpointing {
         self.base = Some(Arc::clone(&base));
         self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
         self.limit_writes(core, fx);
-        let swap = || Message::Swap { base: Arc::clone(&base), cuts: Arc::clone(&cuts) };
+        let is_early = self.is_early;
+        let swap = || Message::Swap { base: Arc::clone(&base), cuts: Arc::clone(&cuts), is_early };
         core.send_to_all(swap, fx);
     }
 
@@ -466,6 +495,9 @@ impl Checkpointing {
     /// if it stops and sends no more reports.
     pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
         self.grown.add(growth);
+        if self.grown.log_bytes >= WRITING_LOG_BYTES {
+            self.writing_since_ms.get_or_insert(core.now_ms());
+        }
         self.stopping += u16::from(last);
         self.limit_writes(core, fx);
         if last && self.stopping == core.core_count && core.leads() {

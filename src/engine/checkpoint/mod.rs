@@ -77,6 +77,8 @@ pub enum Message {
         base: Arc<Base>,
         /// Per lane the newest entry that the logs no longer need.
         cuts: Arc<[Cut]>,
+        /// Whether the checkpoint was only made to keep the logs small.
+        is_early: bool,
     },
     /// The answer to [`Message::Swap`].
     Swapped {
@@ -108,8 +110,8 @@ pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Eff
         Message::Frozen { layers } => {
             engine.coordinate(|it, _| it.checkpoint.frozen(layers, fx));
         }
-        Message::Swap { base, cuts } => {
-            steps::swap(core, from, (&base, cuts), engine.copied_bytes_max, fx);
+        Message::Swap { base, cuts, is_early } => {
+            steps::swap(core, from, (&base, cuts), is_early, engine.copied_bytes_max, fx);
             engine.queries.base_changed();
         }
         Message::Swapped { dropped } => {

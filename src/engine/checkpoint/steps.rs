@@ -55,11 +55,12 @@ pub fn freeze(core: &mut Core, from: CoreId, at: Revision, fx: &mut Effects) {
 
 /// All shards of this core switch to the new checkpoint. The core's log no longer needs the entries
 /// up to `cuts`. A lane keeps at most `copied_bytes_max` in memory for a member that copies an older
-/// checkpoint.
+/// checkpoint, or that lags behind early checkpoints.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
     (base, cuts): (&Arc<Base>, Arc<[Cut]>),
+    is_early: bool,
     copied_bytes_max: u64,
     fx: &mut Effects,
 ) {
@@ -69,8 +70,9 @@ pub fn swap(
         dropped.push(state.shard.swap(Arc::clone(base)));
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
-        // The checkpoint that another member copies can be older than the last one.
-        if !is_copied || state.group.bytes() as u64 > copied_bytes_max {
+        // The checkpoint that another member copies can be older than the last one. Early checkpoints are so frequent
+        // that a member would have to copy one after a short pause.
+        if !(is_copied || is_early) || state.group.bytes() as u64 > copied_bytes_max {
             state.older_checkpoint_index = older;
         }
     }

@@ -7,7 +7,7 @@ use super::*;
 impl DiskReserve {
     /// For tests with disks in memory.
     pub(crate) fn without_reserve() -> DiskReserve {
-        DiskReserve::of(Vec::new(), Path::new(""), Path::new("")).0
+        DiskReserve::of(Vec::new(), Path::new("")).0
     }
 }
 
@@ -49,23 +49,31 @@ fn a_reserve_with_holes_is_made_anew() {
 }
 
 #[test]
-fn a_reserve_grows_with_the_logs_and_not_when_it_was_given_back() {
+fn a_reserve_follows_segments_and_store_unless_it_was_given_back() {
     let directory = directory();
     let path = directory.path();
     let (reserve, _thread) = DiskReserve::open(path, path, 2, 1 << 20);
     reserve.state.make();
-    let segment = fs::File::create(path.join("00000-000000000002.wal")).expect("a file");
-    let mib = || fs::metadata(path.join(RESERVE)).map_or(0, |found| found.blocks() / 2048);
-    for (logs_mib, reserve_mib) in [(1, 16), (5, 16), (10, 32), (100, 129), (0, 129)] {
-        segment.set_len(0).expect("its length");
-        if logs_mib > 0 {
-            allocate(&segment, logs_mib << 20).expect("there is space");
-        }
-        reserve.state.grow();
-        assert_eq!(mib(), reserve_mib, "{logs_mib} MiB of logs");
+    let mib = || {
+        reserve.state.resize();
+        fs::metadata(path.join(RESERVE)).map_or(0, |found| found.blocks() / 2048)
+    };
+    // Only the latest segment of each log counts.
+    for (log, number, segment_mib, reserve_mib) in [(0, 2, 9, 16), (0, 3, 9, 16), (1, 2, 9, 32)] {
+        let segment = fs::File::create(path.join(segment::file_name(log, number))).expect("a file");
+        allocate(&segment, segment_mib << 20).expect("there is space");
+        assert_eq!(mib(), reserve_mib, "segment {number} of log {log}");
     }
+    let mut core = LogReserve::new(reserve.clone(), Box::new(|| ()));
+    for (store_mib, reserve_mib) in [(10, 64), (100, 129), (0, 129)] {
+        core.set_store_bytes(store_mib << 20);
+        assert_eq!(mib(), reserve_mib, "a store of {store_mib} MiB");
+    }
+    let mut log = Log::open(MemoryDisk::new(1), Options::default(), |_| ()).expect("a log").0;
+    core.end_cycle(&mut log).expect("nothing fails");
+    core.set_store_bytes(0);
+    assert_eq!(mib(), 32, "it shrinks after a checkpoint");
     assert!(reserve.give_back());
-    reserve.state.grow();
     assert_eq!(mib(), 0);
 }
 
@@ -95,7 +103,7 @@ fn fill(log: &mut Log<MemoryDisk>) {
 
 #[test]
 fn a_log_that_is_refused_has_the_reserve_given_back_and_asks_again() {
-    let (reserve, reserve_thread) = DiskReserve::of(Vec::new(), Path::new(""), Path::new(""));
+    let (reserve, reserve_thread) = DiskReserve::of(Vec::new(), Path::new(""));
     let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
     let (disk, mut log) = refused(&mut reserve_of_log);
     assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread is woken");

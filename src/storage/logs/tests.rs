@@ -45,3 +45,16 @@ fn a_log_without_a_core_keeps_no_files_for_new_segments() {
     drop(start(&mut data_dir, &one).expect("logs"));
     assert_eq!(spares.map(|spare| spare.exists()), [true, false]);
 }
+
+#[test]
+fn new_logs_take_little_space_with_many_cores() {
+    for (cores, mib_max) in [(1, 4), (4, 8), (12, 8), (32, 16)] {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let config = Config { cores, ..config(directory.path(), "1") };
+        let mut data_dir = DataDirectory::open(&config).expect("a new directory");
+        drop(start(&mut data_dir, &config).expect("no logs"));
+        let files = std::fs::read_dir(&config.wal_dir).expect("logs").flatten();
+        let bytes: u64 = files.map(|file| file.metadata().expect("a file").len()).sum();
+        assert!(bytes <= mib_max << 20, "{bytes} bytes with {cores} cores");
+    }
+}

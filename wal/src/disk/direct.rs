@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::mem::{self, ManuallyDrop};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -28,18 +28,16 @@ mod directory;
 mod job;
 mod operation;
 mod ring;
+mod spares;
 mod threads;
 
 pub use directory::{Directory, FileLock};
 
 use job::{Job, Outcome, RunningJob, Spare};
-use operation::{Backend, Operation};
+use operation::{Backend, Operation, eventfd};
 use ring::Ring;
+use spares::Spares;
 use threads::Threads;
-
-/// The maximum number of retired files kept for reuse. After a checkpoint, several segments are retired together, and
-/// then the log needs one after the other.
-const SPARES_MAX: usize = 6;
 
 /// The maximum number of removed files whose blocks are released later. With more, the space would
 /// be released too late.
@@ -83,7 +81,7 @@ pub struct DirectDisk {
     backend: Box<dyn Backend>,
     medium: Medium,
     files: BTreeMap<u64, SegmentHandle>,
-    spares: Vec<Spare>,
+    spares: Spares,
     keeps_spares: bool,
     writes: BTreeMap<u64, Write>,
     writes_started: u64,
@@ -133,7 +131,7 @@ impl DirectDisk {
             backend,
             medium,
             files: BTreeMap::new(),
-            spares: Vec::new(),
+            spares: Spares::default(),
             keeps_spares: true,
             writes: BTreeMap::new(),
             writes_started: 0,
@@ -279,8 +277,7 @@ impl DirectDisk {
     }
 
     fn begin_prepare(&mut self, segment: u64, bytes: u64, header: Buffer) -> RunningJob {
-        let fits = self.spares.iter().position(|spare| spare.bytes == bytes);
-        let spare = fits.map(|index| self.spares.remove(index));
+        let spare = self.spares.take(bytes);
         let new_name = self.name(segment, "new");
         RunningJob::prepare(segment, bytes, header, spare, &new_name, &self.name(segment, "wal"))
     }
@@ -289,7 +286,7 @@ impl DirectDisk {
         let handle = self.files.remove(&segment).ok_or(io::ErrorKind::NotFound)?;
         let SegmentHandle { file, bytes } = handle;
         let name = self.name(segment, "wal");
-        if !self.keeps_spares || self.spares.len() >= SPARES_MAX {
+        if !self.keeps_spares || !self.spares.has_room(bytes) {
             return Ok(self.begin_remove(segment, bytes, file, &name));
         }
         Ok(RunningJob::keep_as_spare(segment, bytes, file, &name, &self.name(segment, "spare")))
@@ -339,7 +336,7 @@ impl DirectDisk {
                 Completion::Prepared { segment, result }
             }
             Outcome::Retired { segment, result } => {
-                let result = result.map(|spare| self.spares.extend(spare));
+                let result = result.map(|spare| self.spares.files.extend(spare));
                 Completion::Retired { segment, result }
             }
         };
@@ -448,7 +445,7 @@ impl Disk for DirectDisk {
         let named =
             |name: &str, error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
         self.files.clear();
-        self.spares.clear();
+        self.spares.files.clear();
         for name in self.directory.names()? {
             let Some((log, segment, suffix)) = segment::parse_name(&name) else {
                 continue;
@@ -460,10 +457,10 @@ impl Disk for DirectDisk {
                 "wal" => self.adopt(&name).map(|handle| {
                     self.files.insert(segment, handle);
                 }),
-                "spare" if self.spares.len() < SPARES_MAX => {
+                "spare" if self.spares.has_room(0) => {
                     self.adopt(&name).map(|SegmentHandle { file, bytes }| {
                         let name = name.clone();
-                        self.spares.push(Spare { segment, name, bytes, file });
+                        self.spares.files.push(Spare { segment, name, bytes, file });
                     })
                 }
                 "spare" | "new" => self.directory.remove(&name),
@@ -523,8 +520,8 @@ impl Disk for DirectDisk {
 
     fn prepare(&mut self, segment: u64, bytes: u64, header: Buffer) -> io::Result<()> {
         self.jobs.push_back(Job::Prepare { segment, bytes, header });
-        // Segments have one size from some time on, so a spare of another size will never be used.
-        let unfit = self.spares.extract_if(.., |spare| spare.bytes != bytes);
+        // The size of segments seldom changes, so a spare of another size is not needed soon.
+        let unfit = self.spares.files.extract_if(.., |spare| spare.bytes != bytes);
         self.jobs.extend(unfit.map(|spare| Job::Discard { spare }));
         self.start_jobs()
     }
@@ -539,8 +536,13 @@ impl Disk for DirectDisk {
         // The disk is full: others need the space at once.
         self.releases_now = !keep;
         if !keep {
-            self.jobs.extend(self.spares.drain(..).map(|spare| Job::Discard { spare }));
+            self.jobs.extend(self.spares.files.drain(..).map(|spare| Job::Discard { spare }));
         }
+        self.start_jobs()
+    }
+
+    fn limit_spares(&mut self, bytes_max: u64) -> io::Result<()> {
+        self.jobs.extend(self.spares.limit(bytes_max).map(|spare| Job::Discard { spare }));
         self.start_jobs()
     }
 
@@ -615,15 +617,4 @@ fn abort_reading(error: &io::Error) -> ! {
     let message = format!("the ring of a log does not answer while reads are under way: {error}\n");
     last_words(&[message.as_bytes()]);
     std::process::abort();
-}
-
-/// An eventfd that blocks, so that a read through another ring waits instead of failing.
-fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: the call uses no memory of ours, and no other code has the returned descriptor.
-    unsafe {
-        match libc::eventfd(0, libc::EFD_CLOEXEC) {
-            -1 => Err(io::Error::last_os_error()),
-            fd => Ok(OwnedFd::from_raw_fd(fd)),
-        }
-    }
 }

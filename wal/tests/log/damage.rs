@@ -157,7 +157,7 @@ fn all_zero_or_garbage_after_every_block() {
 #[test]
 fn a_hole_of_any_size_in_a_large_segment() {
     let options = Options { segment_bytes: 1 << 20, group_bytes_max: 4 << 10, ..options() };
-    let mut records = 700;
+    let mut records = 1500;
     let (disk, model, large, end) = loop {
         let (disk, model) = written(13, &options, records);
         let position = open(&copy(&disk), &options).unwrap().log.position();

@@ -177,7 +177,7 @@ fn segments_made_for_smaller_options_are_made_again() {
 }
 
 #[test]
-fn segments_grow_with_use() {
+fn segments_grow_and_shrink_with_use() {
     let options = Options { segment_bytes: 512 << 10, ..options() };
     let sizes = |disk: &MemoryDisk| -> Vec<usize> {
         disk.segments().into_iter().map(|it| disk.content(it).len() >> 10).collect()
@@ -189,16 +189,23 @@ fn segments_grow_with_use() {
     log.flush().unwrap();
     assert_eq!(sizes(&disk), [128], "hardly used");
     // A single record that spans all of them.
-    model.append(&mut log, 0, DATA, random.bytes(1_700_000));
+    model.append(&mut log, 0, DATA, random.bytes(3_500_000));
     model.acknowledge(log.flush().unwrap());
-    assert_eq!(sizes(&disk)[..5], [128, 256, 512, 512, 512]);
-    log.close().unwrap();
-    let mut log = open(&disk, &options).unwrap().log;
+    assert_eq!(sizes(&disk)[..13], [[128; 8].as_slice(), &[256; 3], &[512; 2]].concat());
     model.judge(&open(&disk.crash(Crash::Power), &options).unwrap()).unwrap();
     // Small files are not reused for larger segments.
     fill(&mut log, &mut model, &mut random, 1);
     assert!(recycle_all(&mut log, &mut model) >= 4);
     fill(&mut log, &mut model, &mut random, 3);
     assert!(sizes(&disk).iter().all(|&kib| kib == 512), "{:?}", sizes(&disk));
-    model.judge(&open(&disk.crash(Crash::Power), &options).unwrap()).unwrap();
+    // A checkpoint after each segment.
+    for _ in 0..5 {
+        log.end_cycle().unwrap();
+        recycle_all(&mut log, &mut model);
+        fill(&mut log, &mut model, &mut random, 1);
+        model.clone().judge(&open(&disk.crash(Crash::Power), &options).unwrap()).unwrap();
+    }
+    assert_eq!(sizes(&disk).last(), Some(&128), "{:?}", sizes(&disk));
+    log.close().unwrap();
+    model.judge(&open(&disk, &options).unwrap()).unwrap();
 }

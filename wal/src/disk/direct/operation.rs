@@ -2,7 +2,7 @@
 
 use std::ffi::c_char;
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 /// Flags and mode for [`Operation::Create`]. Only the owner may read a log: it contains the
@@ -86,4 +86,15 @@ pub(super) trait Backend: Send {
 /// Whether the kernel or the file system does not support an operation.
 pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS))
+}
+
+/// An eventfd that blocks, so that a read through another ring waits instead of failing.
+pub(super) fn eventfd() -> io::Result<OwnedFd> {
+    // SAFETY: the call uses no memory of ours, and no other code has the returned descriptor.
+    unsafe {
+        match libc::eventfd(0, libc::EFD_CLOEXEC) {
+            -1 => Err(io::Error::last_os_error()),
+            fd => Ok(OwnedFd::from_raw_fd(fd)),
+        }
+    }
 }

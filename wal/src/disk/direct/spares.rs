@@ -1,0 +1,41 @@
+//! The files of retired segments that are kept for new ones, which then need not be filled with zeros.
+
+use super::job::Spare;
+
+/// The maximum number of spares. After a checkpoint, several segments are retired together, and then the log needs one
+/// after the other.
+const SPARES_MAX: usize = 6;
+
+pub(super) struct Spares {
+    pub(super) files: Vec<Spare>,
+    bytes_max: u64,
+}
+
+impl Default for Spares {
+    fn default() -> Spares {
+        Spares { files: Vec::new(), bytes_max: u64::MAX }
+    }
+}
+
+impl Spares {
+    /// Whether another file of this size may be kept.
+    pub(super) fn has_room(&self, bytes: u64) -> bool {
+        self.files.len() < SPARES_MAX && self.bytes() + bytes <= self.bytes_max
+    }
+
+    /// Takes a file of exactly this size.
+    pub(super) fn take(&mut self, bytes: u64) -> Option<Spare> {
+        let index = self.files.iter().position(|spare| spare.bytes == bytes)?;
+        Some(self.files.remove(index))
+    }
+
+    /// Sets the limit for the total size, and takes the files beyond it.
+    pub(super) fn limit(&mut self, bytes_max: u64) -> impl Iterator<Item = Spare> {
+        self.bytes_max = bytes_max;
+        std::iter::from_fn(move || (self.bytes() > bytes_max).then(|| self.files.remove(0)))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.files.iter().map(|spare| spare.bytes).sum()
+    }
+}
