@@ -17,6 +17,7 @@ use cored_proto::etcdserverpb as pb;
 use prost::Message;
 use serde_json::{Value, json};
 
+use common::certificates::Authority;
 use common::cluster::{Cluster, wait_until};
 use common::grpc::{self, Reply, Request, unary};
 use common::http::{b64, number, text};
@@ -277,6 +278,100 @@ fn takes_over_users(source: &Server, enables_later: bool) {
 fn users_of_an_etcd_are_taken_over() {
     takes_over_users(&etcd(), false);
     takes_over_users(&etcd(), true);
+}
+
+/// The source identifies users by the common names of their certificates, and the member follows it with that of root.
+fn does_not_lend_its_certificate(place: Place, enables_later: bool) {
+    let authority = Authority::new(place.directory.path(), "authority");
+    let [own, root, ann] = ["server", "root", "ann"].map(|name| authority.issue(name));
+    let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
+    let tls = |command: &mut Command, urls: &str| {
+        command.args(["--listen-client-urls", urls, "--client-cert-auth", "--bcrypt-cost=4"]);
+        command.args([flag("cert-file", &own.cert_file), flag("key-file", &own.key_file)]);
+        command.arg(flag("trusted-ca-file", &authority.file));
+    };
+    let run = |url: &str, pair: &cored::config::tls::Pair, arguments: &str| {
+        let output = Command::new(env!("CARGO_BIN_EXE_coredctl"))
+            .args(["--endpoints", url, "--command-timeout=30s", &flag("cacert", &authority.file)])
+            .args([flag("cert", &pair.cert_file), flag("key", &pair.key_file)])
+            .args(arguments.split(' '))
+            .current_dir(authority.file.parent().expect("a directory"))
+            .output()
+            .expect("coredctl runs");
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.success() { Ok(()) } else { Err(error) }
+    };
+    let there = format!("https://127.0.0.1:{}", place.client);
+    let _source = Server::start_in(place, |command| tls(command, &there));
+    let as_root = |arguments| run(&there, &root, arguments).expect(arguments);
+    let users = ["user add root --no-password", "user grant-role root root", "user add ann:pw"];
+    let role = ["role add a", "role grant-permission a readwrite a", "user grant-role ann a"];
+    users
+        .into_iter()
+        .chain(role)
+        .chain((!enables_later).then_some("auth enable"))
+        .for_each(as_root);
+
+    let (place, secure) = (Place::new(), common::free_port());
+    let (port, here) = (place.client, format!("https://127.0.0.1:{secure}"));
+    let member = Server::start_in(place, |command| {
+        tls(command, &format!("http://127.0.0.1:{port},{here}"));
+        command.args([format!("--follow={there}"), flag("follow-cacert", &authority.file)]);
+        command.args([flag("follow-cert", &root.cert_file), flag("follow-key", &root.key_file)]);
+    });
+    if enables_later {
+        member.put("secret", "anyone may write");
+        as_root("auth enable");
+    }
+    for arguments in ["get secret", "put secret x", "user grant-role ann root"] {
+        let error = run(&here, &ann, arguments).expect_err(arguments);
+        assert!(error.contains("the user of a client certificate"), "{arguments}: {error}");
+    }
+    for arguments in
+        ["snapshot save s", "follow status", "member add m --learner --peer-urls=http://m:1"]
+    {
+        run(&here, &ann, arguments).expect_err(arguments);
+    }
+    run(&here, &ann, "--user=ann:pw put a x").expect("a password identifies the user");
+    run(&here, &ann, "--user=ann:pw get secret").expect_err("only its own keys");
+    has_no_permissions_without_a_token(&member);
+    wait_until("root's certificate may take over", || {
+        run(&here, &root, "follow take-over").is_ok()
+    });
+    run(&here, &ann, "put a y").expect("now the certificate identifies the user");
+}
+
+fn has_no_permissions_without_a_token(member: &Server) {
+    let port = member.place.client;
+    let put = pb::PutRequest { key: "secret".into(), ..<_>::default() };
+    for token in ["", "Bearer  x", "anonymous", "\u{e9}"] {
+        let (code, text) = call_as(port, token, "/etcdserverpb.KV/Put", &put);
+        assert!(matches!(code, 3 | 16), "{token:?}: {code} {text}");
+    }
+    let (status, error) = member.call("/v3/kv/range", &json!({ "key": b64("secret") }));
+    assert_eq!((status, &error["message"]), (400, &json!("etcdserver: user name is empty")));
+    let status = |verb, path| member.http().request(verb, path, b"").expect("a response").status;
+    assert_eq!(status("PUT", "/v3/kv/raw/secret"), 400);
+    assert_eq!(status("POST", "/debug/take-over"), 400);
+    assert_eq!(status("GET", "/health"), 200);
+    let create = json!({ "create_request": { "key": b64("secret") } });
+    let first = member.http().stream("/v3/watch", &create).and_then(|mut watch| watch.next());
+    assert_eq!(first.expect("a stream").expect("a message")["result"]["canceled"], true);
+}
+
+#[test]
+fn a_proxied_call_does_not_run_as_the_user_of_the_follow_certificate() {
+    does_not_lend_its_certificate(Place::new(), false);
+    does_not_lend_its_certificate(Place::new(), true);
+}
+
+#[test]
+#[ignore = "needs an etcd"]
+fn a_call_proxied_to_an_etcd_does_not_run_as_the_user_of_the_follow_certificate() {
+    for enables_later in [false, true] {
+        let binary = common::etcd().expect("an etcd");
+        does_not_lend_its_certificate(Place { binary, ..Place::new() }, enables_later);
+    }
 }
 
 #[test]

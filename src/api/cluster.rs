@@ -75,6 +75,7 @@ impl Api {
         change: MemberChange,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         let permit = self.permit(&self.identify(caller), Store::check_admin)?;
+        self.check_root_there(caller, Ok(permit)).await?;
         let own_id = self.queue.identity().member_id;
         let removes_this = matches!(change, MemberChange::Remove(id) if id == own_id);
         let request = Request::Members(change);

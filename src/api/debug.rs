@@ -49,13 +49,11 @@ impl Api {
         Some(Page { status, content_type: JSON, body: body.to_string().into() })
     }
 
-    /// Whether the caller has the role root: only then may it list all users.
+    /// Whether the caller has the role root. Unlike in the JSON gateway, a certificate identifies it, too: root may have no
+    /// password.
     async fn check_operator(&self, caller: &Caller) -> Result<(), Status> {
-        let permitted = self.permit(&self.identify(caller), Store::check_admin);
-        // Authentication may have been enabled there a moment ago.
-        let must_ask = !self.queue.auth().is_enabled();
-        let there = ("etcdserverpb.Auth", "UserList");
-        self.or_permitted_there(caller, there, permitted, must_ask).await
+        let who = self.identify(&Caller { json: false, ..caller.clone() });
+        self.check_root_there(caller, self.permit(&who, Store::check_admin)).await
     }
 
     /// With `prefix`, the lists have only keys that begin so.

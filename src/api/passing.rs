@@ -219,6 +219,18 @@ impl Api {
             answer => answer.map(drop),
         }
     }
+
+    /// [`Api::or_permitted_there`] for the role root, which alone may list all users. If authentication is disabled here,
+    /// the source decides: it may have enabled authentication since its users were copied.
+    pub(super) async fn check_root_there(
+        &self,
+        caller: &Caller,
+        permitted: Result<Permit, Status>,
+    ) -> Result<(), Status> {
+        let must_ask = !self.queue.auth().is_enabled();
+        self.or_permitted_there(caller, ("etcdserverpb.Auth", "UserList"), permitted, must_ask)
+            .await
+    }
 }
 
 fn method(service: &str, name: &str) -> &'static Method {

@@ -1,19 +1,24 @@
 //! Passes calls of clients on to the source: encoded messages in both directions, with the token and the other metadata.
 //! It does not know what they mean.
+//!
+//! A proxied call has only the permissions of its client's token. The source would run a call without a token as the user
+//! that `--follow-cert` names, so such a call is marked as [`Anonymous`].
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_proto::Method;
+use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future::or;
+use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::api::Caller;
 use crate::api::status::{Code, Status};
-use crate::client::{Client, Error, Settings, Stream, UNAVAILABLE};
+use crate::client::{Call as _, Client, Error, Settings, Stream, UNAVAILABLE};
 use crate::sizes::MESSAGE_BYTES_MAX;
 
 /// Messages of a streaming call that wait, in each direction.
@@ -33,11 +38,38 @@ const LONG_BYTES: usize = 256 << 20;
 /// source may send to others on the same connection.
 const UNREAD_MAX: Duration = Duration::from_secs(10);
 
+/// A token that no server accepts.
+const INVALID_TOKEN: &str = "anonymous";
+
+/// Longer tokens are invalid. The source accepts 64 KiB for all headers of a call.
+const TOKEN_BYTES_MAX: usize = 32 << 10;
+
+const CERTIFICATE_USER: Status = Status::fixed(
+    Code::PermissionDenied,
+    "this cluster follows another one, and cannot forward the user of a client certificate: until it takes over, \
+     use a password or the endpoints of the other cluster",
+);
+
+/// The metadata that keep the source from identifying a call by the certificate of the connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Anonymous {
+    /// None are needed, because this member presents no certificate.
+    Unmarked,
+    /// [`INVALID_TOKEN`]. A token has precedence over the certificate, and is ignored while authentication is disabled.
+    InvalidToken,
+    /// The header of etcd's JSON gateway (CVE-2018-16886), for releases of etcd 3.4 and 3.5 that reject an invalid token even
+    /// while authentication is disabled. Not for others: cored 0.2 ignores it, and etcd logs a warning for each such call.
+    GatewayHeader,
+}
+
 /// A call of a client.
 #[derive(Debug)]
 pub(super) struct Passed {
     path: String,
     metadata: Vec<(&'static str, String)>,
+    has_token: bool,
+    /// The error for a client without a token, if the source requires a user.
+    no_user: Status,
     body: Body,
 }
 
@@ -57,31 +89,51 @@ pub(super) enum Body {
 
 impl Passed {
     pub(super) fn new(method: &Method, caller: &Caller, body: Body) -> Passed {
-        let version = caller.client_api_version.clone();
-        let leader = caller.requires_leader.then(|| "true".to_owned());
+        // The source would reset the stream, which looks as if it were unavailable.
+        let is_malformed = |value: &str| {
+            !(1..=TOKEN_BYTES_MAX).contains(&value.len())
+                || !value.bytes().all(|byte| byte.is_ascii_graphic())
+        };
+        let token = caller.token.as_deref();
+        let token = token.map(|token| if is_malformed(token) { INVALID_TOKEN } else { token });
+        let version = caller.client_api_version.as_deref();
         let metadata = [
-            ("token", caller.token.clone()),
-            ("client-api-version", version),
-            ("hasleader", leader),
+            ("token", token),
+            ("client-api-version", version.filter(|it| it.len() < 64 && !is_malformed(it))),
+            ("hasleader", caller.requires_leader.then_some("true")),
         ];
-        let metadata = metadata.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let metadata = metadata.into_iter().filter_map(|(name, value)| Some((name, value?.into())));
         let path = format!("/{}/{}", method.service, method.name);
-        Passed { path, metadata: metadata.collect(), body }
+        let is_named = caller.common_name.is_some() && !caller.json;
+        let no_user = if is_named { CERTIFICATE_USER } else { Status::USER_EMPTY };
+        Passed { path, metadata: metadata.collect(), has_token: token.is_some(), no_user, body }
     }
 
-    async fn run(self, source: &Client, long: &Arc<Semaphore>) {
-        let Passed { path, metadata, body } = self;
-        let metadata: Vec<_> =
-            metadata.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    async fn run(self, proxy: &Proxy) {
+        let Passed { path, metadata, has_token, no_user, body } = self;
+        let metadata = async {
+            let mut metadata: Vec<_> =
+                metadata.iter().map(|(name, value)| (*name, value.as_str())).collect();
+            if !has_token {
+                metadata.extend(proxy.anonymous().await?.metadata());
+            }
+            Ok::<_, Error>(metadata)
+        };
+        let status = |error| match status(error) {
+            Status { message, .. } if !has_token && requires_user(&message) => no_user,
+            status => status,
+        };
         match body {
             Body::Only { request, is_read, mut answer } => {
-                let work =
-                    async { Some(only(source, &path, &metadata, &request, is_read, long).await) };
+                let work = async {
+                    let metadata = metadata.await?;
+                    only(&proxy.short, &path, &metadata, &request, is_read, &proxy.long).await
+                };
                 let gone = async {
                     answer.closed().await;
                     None
                 };
-                if let Some(answered) = or(gone, work).await {
+                if let Some(answered) = or(gone, async { Some(work.await) }).await {
                     // The client may have gone.
                     let _ = answer.send(answered.map_err(status));
                 }
@@ -91,8 +143,10 @@ impl Passed {
                     responses.closed().await;
                     Ok(())
                 };
+                let is_short = path.ends_with("/LeaseKeepAlive");
+                let source = if is_short { &proxy.short } else { &proxy.streams };
                 let work = async {
-                    let mut stream = source.open_with(&path, &metadata).await?;
+                    let mut stream = source.open_with(&path, &metadata.await?).await?;
                     exchange(source, &mut stream, &mut requests, &responses).await
                 };
                 if let Err(error) = or(gone, work).await {
@@ -100,6 +154,59 @@ impl Passed {
                 }
             }
         }
+    }
+}
+
+impl Anonymous {
+    fn metadata(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Anonymous::Unmarked => None,
+            Anonymous::InvalidToken => Some(("token", INVALID_TOKEN)),
+            Anonymous::GatewayHeader => Some(("grpcgateway-accept", "*/*")),
+        }
+    }
+}
+
+/// Whether this is the source's error for an anonymous call that needs a user.
+fn requires_user(message: &str) -> bool {
+    message == Status::INVALID_AUTH_TOKEN.message || message == Status::USER_EMPTY.message
+}
+
+/// The state that all proxied calls share.
+struct Proxy {
+    short: Client,
+    /// Calls whose clients may read slowly have a connection of their own, so that they delay nothing else.
+    streams: Client,
+    /// See [`LONG_BYTES`].
+    long: Arc<Semaphore>,
+    /// `None` until the source has been probed.
+    anonymous: Cell<Option<Anonymous>>,
+}
+
+impl Proxy {
+    /// How to mark an anonymous call. The first use probes the source with an invalid token.
+    async fn anonymous(&self) -> Result<Anonymous, Error> {
+        if let Some(known) = self.anonymous.get() {
+            return Ok(known);
+        }
+        let probe = async |path, request: Vec<u8>| {
+            let token = [("token", INVALID_TOKEN)];
+            match only(&self.short, path, &token, &request.into(), false, &self.long).await {
+                Err(Error::Status { message, .. }) if requires_user(&message) => Ok(None),
+                response => response.map(Some),
+            }
+        };
+        let status = probe(pb::StatusRequest::PATH, Vec::new()).await?;
+        let status = status.and_then(|status| pb::StatusResponse::decode(status).ok());
+        let version = status.map(|status| status.version).unwrap_or_default();
+        let is_old_etcd = version.starts_with("3.4.") || version.starts_with("3.5.");
+        let key = Bytes::from_static(b"\0");
+        let range = pb::RangeRequest { key, serializable: true, ..Default::default() };
+        let needs_header =
+            is_old_etcd && probe(pb::RangeRequest::PATH, range.encode_to_vec()).await?.is_none();
+        let found = if needs_header { Anonymous::GatewayHeader } else { Anonymous::InvalidToken };
+        self.anonymous.set(Some(found));
+        Ok(found)
     }
 }
 
@@ -203,17 +310,18 @@ fn status(error: Error) -> Status {
     }
 }
 
-/// Passes calls on until the member ends. Calls whose clients may read slowly have a connection of their own, so that they
-/// delay nothing else.
+/// Proxies calls until the member exits.
 pub(super) async fn run(settings: Settings, mut calls: mpsc::UnboundedReceiver<Passed>) {
+    let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some());
     let settings = Settings { login: None, ..settings };
-    let [streams, others] = [settings.clone(), settings].map(|it| Rc::new(Client::new(it)));
-    let long = Arc::new(Semaphore::new(LONG_BYTES));
+    let proxy = Rc::new(Proxy {
+        short: Client::new(settings.clone()),
+        streams: Client::new(settings),
+        long: Arc::new(Semaphore::new(LONG_BYTES)),
+        anonymous: Cell::new((!has_certificate).then_some(Anonymous::Unmarked)),
+    });
     while let Some(call) = calls.recv().await {
-        let is_short =
-            matches!(call.body, Body::Only { .. }) || call.path.ends_with("/LeaseKeepAlive");
-        let source = if is_short { &others } else { &streams };
-        let (source, long) = (Rc::clone(source), Arc::clone(&long));
-        tokio::task::spawn_local(async move { call.run(&source, &long).await });
+        let proxy = Rc::clone(&proxy);
+        tokio::task::spawn_local(async move { call.run(&proxy).await });
     }
 }

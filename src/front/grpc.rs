@@ -287,6 +287,11 @@ fn metadata<'a>(
             b"authorization" => &mut authorization,
             b"client-api-version" => &mut caller.client_api_version,
             b"grpc-encoding" if text != "identity" => &mut encoding,
+            // As in etcd, a proxy sends this so that its own certificate does not identify its clients.
+            b"grpcgateway-accept" => {
+                caller.common_name = None;
+                continue;
+            }
             b"hasleader" => {
                 caller.requires_leader = text == "true";
                 continue;

@@ -89,7 +89,9 @@ pub(super) async fn answer<C: Calls, B>(
         "/debug/vars" => page(JSON, (front.config.vars)().into()),
         _ => {
             let query = request.uri().query().unwrap_or_default();
-            let caller = grpc::caller(request.headers(), origin);
+            let mut caller = grpc::caller(request.headers(), origin);
+            // A browser presents its certificate for pages of any site.
+            caller.common_name.take_if(|_| site::is_foreign(request.headers(), request.uri()));
             Rc::clone(&front.calls).page(path.to_owned(), query.to_owned(), caller).await
         }
     };

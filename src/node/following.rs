@@ -43,6 +43,14 @@ pub(super) fn start(
     cluster: u64,
 ) -> Result<(Option<Arc<Source>>, Option<Asks>), Failure> {
     let Some(service) = &config.follow else { return Ok((None, None)) };
+    let mut urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    let is_open = !config.client_tls.demands_certificate() || urls.any(|url| !url.is_secure());
+    if service.pair.is_some() && is_open {
+        tracing::warn!(
+            "clients without a certificate can reach the source through this member, which presents --follow-cert; \
+             use only https:// client URLs and --client-cert-auth to prevent that"
+        );
+    }
     let started = follow::start(discovery::settings(service)?, cluster, config.data_dir.clone())
         .map_err(|source| Failure::System {
             what: "start the thread that follows a cluster".into(),
