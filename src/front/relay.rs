@@ -28,7 +28,8 @@ pub(super) trait Writing {
     /// Appends the end of the stream, and returns the trailers. Without a status the call succeeded.
     fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap>;
 
-    /// Whether messages are gRPC frames: then a single message is sent without a copy.
+    /// Whether messages are gRPC frames. These are combined, and a single one is sent without a copy. All others get an HTTP
+    /// chunk each, as from etcd: clients such as etcd3gw parse every chunk as one JSON document.
     fn framed(&self) -> bool;
 }
 
@@ -189,17 +190,21 @@ impl Relay {
         polled
     }
 
-    /// Returns one piece with `first` and the messages that wait after it.
+    /// Returns one piece with `first` and, for gRPC, the messages that wait after it.
     fn gather(&mut self, first: Bytes, cx: &mut Context<'_>) -> Frame<Chunk> {
         self.call.message_sent();
-        if first.len() >= TOGETHER_BYTES && self.writing.framed() {
+        if !self.writing.framed() {
+            let mut line = BytesMut::with_capacity(2 * first.len() + 256);
+            self.writing.message(first, &mut line);
+            return Frame::data(Chunk::plain(line.freeze()));
+        }
+        if first.len() >= TOGETHER_BYTES {
             return Frame::data(Chunk::framed(first));
         }
         let mut second = match self.output.poll_next(cx) {
             Poll::Ready(Some(Ok(message))) => Some(message),
             Poll::Ready(end) => return self.last(first, end.and_then(Result::err)),
-            Poll::Pending if self.writing.framed() => return Frame::data(Chunk::framed(first)),
-            Poll::Pending => None,
+            Poll::Pending => return Frame::data(Chunk::framed(first)),
         };
         let mut out = BytesMut::with_capacity(TOGETHER_BYTES.min(4 * first.len() + 256));
         self.writing.message(first, &mut out);

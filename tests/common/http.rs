@@ -166,29 +166,25 @@ impl Http {
         self.send("POST", path, body.to_string().as_bytes())?;
         let (status, _) = self.head()?;
         assert_eq!(status, 200, "{path} is refused");
-        Ok(Lines { http: self, rest: Vec::new() })
+        Ok(Lines { http: self })
     }
 }
 
-/// A stream of the gateway: one JSON object per line.
+/// A stream of the gateway: one JSON object per HTTP chunk, as etcd3gw requires.
 pub struct Lines {
     http: Http,
-    rest: Vec<u8>,
 }
 
 impl Lines {
     /// The next message, or `None` if the stream has ended without an error.
     #[allow(clippy::should_implement_trait)] // It can fail.
     pub fn next(&mut self) -> io::Result<Option<Value>> {
-        loop {
-            if let Some(at) = self.rest.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.rest.drain(..=at).collect();
-                return serde_json::from_slice(&line).map(Some).map_err(io::Error::other);
-            }
-            match self.http.chunk()? {
-                Some(chunk) => self.rest.extend(chunk),
-                None => return Ok(None),
+        while let Some(chunk) = self.http.chunk()? {
+            // After a large message, etcd sends the newline in a chunk of its own.
+            if chunk != b"\n" {
+                return Ok(Some(serde_json::from_slice(&chunk).expect("one message in a chunk")));
             }
         }
+        Ok(None)
     }
 }

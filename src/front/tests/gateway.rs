@@ -189,3 +189,22 @@ fn json_is_served_over_http2_too() {
     });
     assert_eq!((answer.status, &answer.body[..]), (200, &b"{}"[..]));
 }
+
+#[test]
+fn each_message_of_a_stream_has_its_own_chunk() {
+    let server = TestServer::open();
+    // The service echoes these requests, which are then decoded as responses. The last one is an error.
+    let body = format!("{}{{", "{}".repeat(100));
+    let response = server.raw(
+        format!(
+            "POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .as_bytes(),
+    );
+    let (_, chunked) = response.split_once("\r\n\r\n").expect("a head");
+    let chunks: Vec<_> = chunked.trim_end().split("\r\n").skip(1).step_by(2).collect();
+    let (error, messages) = chunks.split_last().expect("chunks");
+    assert_eq!(messages, ["{\"result\":{}}\n"; 100]);
+    assert!(error.starts_with("{\"error\":") && error.lines().count() == 1, "{error}");
+}
