@@ -80,8 +80,8 @@ pub(crate) struct Stream<D> {
     /// Waits for the peer.
     pub(crate) reader: Option<Waker>,
 
-    /// Bytes that the peer wants to receive; negative after it has made its windows smaller.
-    pub(crate) window: i32,
+    /// The send window minus the initial window of the peer's settings, so that a change of these touches no stream.
+    pub(crate) window_offset: i64,
     /// The data that is being sent.
     pub(crate) chunk: Option<D>,
     /// What comes after it.
@@ -97,7 +97,7 @@ pub(crate) struct Stream<D> {
 }
 
 impl<D> Stream<D> {
-    pub(crate) fn new(window: i32, credit: u32, missing: Option<u64>) -> Stream<D> {
+    pub(crate) fn new(credit: u32, missing: Option<u64>) -> Stream<D> {
         Stream {
             head: None,
             body: BytesMut::new(),
@@ -108,7 +108,7 @@ impl<D> Stream<D> {
             is_ignored: false,
             reset: None,
             reader: None,
-            window,
+            window_offset: 0,
             chunk: None,
             end: End::Open,
             is_answered: false,

@@ -232,3 +232,40 @@ fn a_connection_that_ends_leaves_no_requests_to_the_next_one() {
     server.receive(&request_and_error).expect_err("no stream has the number 0");
     assert!(server.inbox.opened.is_empty());
 }
+
+/// grpc-go and grpc-java enlarge their initial window while they measure the connection.
+#[test]
+fn a_client_with_very_many_streams_may_change_its_window_and_cancel_all() {
+    let limits = Limits { streams_max: u32::MAX, ..LIMITS };
+    let mut server = Server { connection: Connection::server(limits), ..Server::new() };
+    server.receive(&[PREFACE, OPEN].concat()).expect("a client like others");
+    let (head, streams) = (Head::repeated().with(":status", "200").into(), (1..100_000).step_by(2));
+    for id in streams.clone() {
+        server.receive(&frame(1, 4, id, HEAD)).expect("a request");
+        server.connection.answer(id, &head, None, End::Open);
+    }
+    for window in 1..10 {
+        server.receive(&frame(4, 0, 0, &[0, 4, 0, window, 0, 0])).expect("no stream is visited");
+    }
+    for id in streams {
+        server.receive(&frame(3, 0, id, &[0, 0, 0, 8])).expect("the normal end of a watch");
+    }
+    assert_eq!(server.connection.open_streams(), 0);
+}
+
+#[test]
+fn settings_resume_a_stalled_stream_and_must_not_overflow_its_window() {
+    let mut server = Server::new();
+    let window = |bytes: u32| frame(4, 0, 0, &[&[0, 4][..], &bytes.to_be_bytes()].concat());
+    server
+        .receive(&[window(0), frame(1, 5, 1, HEAD), frame(1, 5, 3, HEAD)].concat())
+        .expect("valid");
+    let head = Head::default().with(":status", "200").into();
+    server.connection.answer(1, &head, Some(Bytes::from(vec![7; 100])), End::Last);
+    server.receive(&window(99)).expect("valid");
+    assert_eq!(server.connection.open_streams(), 2, "one byte is left");
+    server.receive(&window(100)).expect("valid");
+    assert_eq!(server.connection.open_streams(), 1);
+    server.receive(&frame(8, 0, 3, &[0x7f, 0, 0, 0])).expect("a large window");
+    assert_eq!(server.receive(&window(1 << 24)), Err(Reason::FLOW_CONTROL_ERROR));
+}

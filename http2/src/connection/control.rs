@@ -31,6 +31,7 @@ impl<D: Buf> Connection<D> {
             (HEAD_BYTES_MAX, self.limits.head_bytes_max as u32),
         ];
         match self.side {
+            Side::Server if self.limits.streams_max == u32::MAX => {}
             Side::Server => settings.push((STREAMS_MAX, self.limits.streams_max)),
             Side::Client => {
                 self.out.extend_from_slice(PREFACE);
@@ -77,29 +78,36 @@ impl<D: Buf> Connection<D> {
                 self.peer_streams_max = value;
                 self.wake_openers();
             }
-            STREAM_WINDOW => {
-                let too_large = Fault::Connection(Reason::FLOW_CONTROL_ERROR);
-                let value = i32::try_from(value).map_err(|_| too_large)?;
-                if value == self.stream_window {
-                    return Ok(());
-                }
-                let more = i64::from(value) - i64::from(self.stream_window);
-                self.stream_window = value;
-                // One frame can have thousands of these settings, and each touches all streams.
-                self.spend(1 + self.streams.len() as u32 / 16)?;
-                for (id, stream) in &mut self.streams {
-                    let window = i32::try_from(i64::from(stream.window) + more);
-                    stream.window = window.map_err(|_| too_large)?;
-                    if stream.window > 0 && stream.chunk.is_some() && !stream.is_queued {
-                        stream.is_queued = true;
-                        self.queue.push_back(*id);
-                    }
-                }
-            }
+            STREAM_WINDOW => self.set_stream_window(value.into())?,
             FRAME_BYTES_MAX if !(16_384..1 << 24).contains(&value) => {
                 return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
             }
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Changes the initial window, and with it the windows of all open streams. A frame can have thousands of these
+    /// settings, so the peer pays for each stream that must be visited. Usually there is none.
+    fn set_stream_window(&mut self, window: i64) -> Result<(), Fault> {
+        let before = std::mem::replace(&mut self.stream_window, window);
+        if window == before {
+            return Ok(());
+        }
+        self.spend(1)?;
+        if window + self.window_offset_max > i64::from(ID_MASK) {
+            self.spend(self.streams.len() as u32 / 16)?;
+            let offsets = self.streams.values().map(|stream| stream.window_offset);
+            self.window_offset_max = offsets.fold(0, i64::max);
+            if window + self.window_offset_max > i64::from(ID_MASK) {
+                return Err(Fault::Connection(Reason::FLOW_CONTROL_ERROR));
+            }
+        }
+        if window > before {
+            self.spend(self.stalled.len() as u32 / 16)?;
+            for id in std::mem::take(&mut self.stalled) {
+                self.schedule(id);
+            }
         }
         Ok(())
     }
@@ -121,11 +129,13 @@ impl<D: Buf> Connection<D> {
             if more == 0 {
                 return Err(Fault::Stream(id, Reason::PROTOCOL_ERROR));
             }
-            let window = stream.window.checked_add(more as i32);
-            stream.window = window.ok_or(Fault::Stream(id, Reason::FLOW_CONTROL_ERROR))?;
-            if stream.window > 0 && stream.chunk.is_some() && !stream.is_queued {
-                stream.is_queued = true;
-                self.queue.push_back(id);
+            stream.window_offset += i64::from(more);
+            if self.stream_window + stream.window_offset > i64::from(ID_MASK) {
+                return Err(Fault::Stream(id, Reason::FLOW_CONTROL_ERROR));
+            }
+            self.window_offset_max = self.window_offset_max.max(stream.window_offset);
+            if self.stalled.remove(&id) {
+                self.schedule(id);
             }
         } else if self.is_idle(id) {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
@@ -270,7 +280,7 @@ impl<D: Buf> Connection<D> {
         }
         let id = self.next;
         self.next += 2;
-        let stream = Stream::new(self.stream_window, self.limits.stream_bytes_max, None);
+        let stream = Stream::new(self.limits.stream_bytes_max, None);
         self.streams.insert(id, stream);
         let (chunk, end) = (chunk.take(), std::mem::take(end));
         let is_last = chunk.is_none() && matches!(end, End::Last);

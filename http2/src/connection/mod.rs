@@ -4,7 +4,7 @@ mod control;
 mod receiving;
 mod sending;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::marker::PhantomData;
 use std::rc::Rc;
 use std::task::Waker;
@@ -22,7 +22,7 @@ use crate::stream::{Credit, Streams};
 /// What the peer may do.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Streams that the peer may have open.
+    /// Streams that the peer may have open. `u32::MAX` means no limit, and is not advertised.
     pub streams_max: u32,
     /// Bytes of a head, counted as in RFC 9113, 10.5.1.
     pub head_bytes_max: usize,
@@ -110,7 +110,11 @@ pub struct Connection<D> {
     /// Bytes that the peer wants to receive on all streams together.
     window: i64,
     /// The same for each new stream.
-    stream_window: i32,
+    stream_window: i64,
+    /// No stream has a larger `window_offset`.
+    window_offset_max: i64,
+    /// Streams that have data to send, and have used up their own window.
+    stalled: BTreeSet<u32>,
     /// Whether the peer was told that we accept no more streams, and whether it has confirmed that.
     leaving: Option<bool>,
 
@@ -160,7 +164,9 @@ impl<D: Buf> Connection<D> {
             out: Vec::new(),
             queue: VecDeque::new(),
             window: WINDOW.into(),
-            stream_window: WINDOW,
+            stream_window: WINDOW.into(),
+            window_offset_max: 0,
+            stalled: BTreeSet::new(),
             leaving: None,
             next: 1,
             peer_streams_max: u32::MAX,

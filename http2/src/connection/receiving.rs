@@ -122,7 +122,7 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Stream(id, Reason::REFUSED_STREAM));
         }
         let credit = self.limits.stream_bytes_max;
-        let stream = Stream::new(self.stream_window, credit, head.content_length);
+        let stream = Stream::new(credit, head.content_length);
         self.streams.insert(id, stream);
         if is_last {
             self.receive_end(id)?;
@@ -224,10 +224,11 @@ impl<D: Buf> Connection<D> {
         if self.is_idle(id) {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
-        // A request that was never answered has cost more than one that was.
-        let is_answered = self.streams.get(&id).is_none_or(|stream| stream.is_answered);
+        // Cancelling is the normal end of a watch, and a client may cancel any number of them together. Only a request that
+        // is reset before its response has begun is wasted work.
+        let cost = self.streams.get(&id).map_or(1, |stream| if stream.is_answered { 0 } else { 2 });
         self.close(id, Reason(number(payload)));
-        self.spend(if is_answered { 1 } else { 2 })
+        self.spend(cost)
     }
 
     /// Ends a stream, and tells the peer.
@@ -256,6 +257,9 @@ impl<D: Buf> Connection<D> {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.wake_reader();
         stream.wake_writer();
+        if stream.chunk.is_some() {
+            self.stalled.remove(&id);
+        }
         if self.side == Side::Client {
             // An answer that has arrived completely stays valid.
             if !stream.is_received {

@@ -80,30 +80,21 @@ impl<D: Buf> Connection<D> {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if let Some(chunk) = &mut stream.chunk {
             let left = chunk.remaining();
-            let window = self.window.min(stream.window.into()).max(0) as usize;
+            let window = self.window.min(self.stream_window + stream.window_offset).max(0) as usize;
             let len = left.min(PAYLOAD_MAX).min(window);
             let has_room = self.out.len() < OUT_BYTES_MAX;
             if left > 0 && (len == 0 || !has_room) {
-                // Without a window of its own, the stream is queued when the peer enlarges it.
-                if stream.window > 0 {
-                    stream.is_queued = true;
-                    self.queue.push_back(id);
-                }
-                return;
+                return self.schedule(id);
             }
             let is_last = len == left && matches!(stream.end, End::Last);
             let flags = if is_last { frame::END_STREAM } else { 0 };
             self.window -= len as i64;
-            stream.window -= len as i32;
+            stream.window_offset -= len as i64;
             frame::begin(&mut self.out, len, frame::DATA, flags, id);
             self.out.put(chunk.take(len));
             self.patience.has_sent = true;
             if len < left {
-                if stream.window > 0 {
-                    stream.is_queued = true;
-                    self.queue.push_back(id);
-                }
-                return;
+                return self.schedule(id);
             }
             stream.chunk = None;
         } else if matches!(stream.end, End::Last) {
@@ -115,6 +106,16 @@ impl<D: Buf> Connection<D> {
             End::Trailers(trailers) => self.put_head(id, &trailers, true),
         }
         self.finish(id);
+    }
+
+    /// Queues a stream that has data left. Without a window of its own, it stalls until the peer enlarges that.
+    pub(super) fn schedule(&mut self, id: u32) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        if self.stream_window + stream.window_offset <= 0 {
+            self.stalled.insert(id);
+        } else if !std::mem::replace(&mut stream.is_queued, true) {
+            self.queue.push_back(id);
+        }
     }
 
     /// Everything was sent on this stream.
