@@ -16,7 +16,7 @@ use common::attack::{Attack, MIB, UnreadWatches, refused_calls};
 use common::cluster::{Cluster, wait_until};
 use common::grpc::{self, Request};
 use common::http::b64;
-use common::{Http, Server};
+use common::{Http, PATIENCE, Server};
 
 /// One connection watches the whole history thousands of times, and reads nothing.
 #[test]
@@ -49,6 +49,35 @@ fn unread_watches_take_neither_memory_nor_turns_from_others() {
     wait_until("the memory is given back", || {
         attack.server.memory_bytes() < attack.memory_bytes + 64 * MIB
     });
+}
+
+/// jetcd opens a stream for each watcher. Version 0.8.3 leaves it half-closed when the watcher is closed.
+#[test]
+fn half_closed_streams_do_not_use_up_a_connection() {
+    let server = Server::start();
+    let port = server.place.client;
+    let calls = async {
+        let mut connection = grpc::connect(port).await.expect("a connection");
+        let mut open = Vec::new();
+        for _ in 0..24 {
+            let mut responses = Vec::new();
+            for _ in 0..500 {
+                let url = format!("http://127.0.0.1:{port}/etcdserverpb.Watch/Watch");
+                let head = http::Request::post(url).header("content-type", "application/grpc");
+                connection = connection.ready().await.expect("open");
+                let sent = connection.send_request(head.body(()).expect("a request"), true);
+                responses.push(sent.expect("sent").0);
+            }
+            for response in responses {
+                open.push(response.await.expect("headers"));
+            }
+        }
+        assert!(open.iter().all(|response| !response.headers().contains_key("grpc-status")));
+        let put = pb::PutRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
+        grpc::exchange_on(connection, port, &Request::new("/etcdserverpb.KV/Put", &put)).await
+    };
+    let reply = grpc::runtime().block_on(async { tokio::time::timeout(4 * PATIENCE, calls).await });
+    assert_eq!(reply.expect("no call waits for a stream").expect("a response").code, 0);
 }
 
 fn watchers(http: &mut Http) -> u64 {

@@ -328,7 +328,8 @@ fn failed(opening: &Head, status: &Status) -> Head {
     fields(opening.extended(), &headers)
 }
 
-fn refused(http: &str, status: &Status) -> Head {
+/// The response to a call that is rejected before it begins, with this HTTP status.
+pub(super) fn refused(http: &str, status: &Status) -> Head {
     let opening = Head::default().with(":status", http).with("content-type", GRPC);
     failed(&opening, status)
 }

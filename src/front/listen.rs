@@ -92,7 +92,12 @@ impl Acceptor {
             open: Open::new(limits.connections_max),
             visits: Mutex::default(),
         });
-        let incoming = |core| Incoming { core: Arc::clone(core), open: Arc::clone(&shared.open) };
+        let streams = Arc::default();
+        let incoming = |core| Incoming {
+            core: Arc::clone(core),
+            open: Arc::clone(&shared.open),
+            streams: Arc::clone(&streams),
+        };
         let incoming = shared.cores.iter().map(incoming).collect();
         // Connections in handshakes are not closed for others, so they may not use all.
         let max = limits.handshakes_max.min(limits.connections_max / 2);
@@ -225,6 +230,8 @@ fn reject(stream: &TcpStream, error: &io::Error) {
 pub struct Incoming {
     core: Arc<Handoff>,
     open: Arc<Open>,
+    /// The open streams of all cores.
+    pub(super) streams: Arc<AtomicUsize>,
 }
 
 impl Incoming {

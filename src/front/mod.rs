@@ -72,10 +72,11 @@ pub use listener::{Listener, Offer, Security};
 pub struct Limits {
     /// Open connections of the process. For a further one, a silent one of the busiest address is closed.
     pub connections_max: usize,
-    /// Open streams of a connection: `--max-concurrent-streams`.
+    /// Open streams of a connection: `--max-concurrent-streams`; `u32::MAX` for no limit. Clients know it, and wait.
     pub streams_max: u32,
-    /// Open streams of all connections of a core together. A connection gets no more of them than it leaves for others.
-    pub core_streams_max: usize,
+    /// Open streams of all connections together. A connection gets no more of them than it leaves for others;
+    /// further calls fail.
+    pub all_streams_max: usize,
     /// Largest message of a client: `--max-request-bytes` plus 512 KiB, as in etcd.
     pub message_bytes_max: usize,
     /// Bytes of partly received requests, for all connections of a core together. Requests that wait for memory may have as
@@ -111,8 +112,8 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             connections_max: 20_000,
-            streams_max: 10_000,
-            core_streams_max: 100_000,
+            streams_max: u32::MAX,
+            all_streams_max: 100_000,
             message_bytes_max: (1_536 << 10) + (512 << 10),
             partial_bytes_max: 256 << 20,
             partial_pause_max: Duration::from_secs(5),
@@ -293,7 +294,7 @@ pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
         partial_bytes_max,
         config.limits.answer_timeout,
     );
-    let streams = http2::Streams::new(config.limits.core_streams_max);
+    let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
     let methods = METHODS.iter().enumerate();
     let front = Rc::new(Front {
         config,

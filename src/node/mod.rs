@@ -318,21 +318,17 @@ fn front_limits(
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
     let memory_bytes = limits::memory_bytes();
-    let core_streams_max = (memory_bytes / 4 / STREAM_BYTES) as usize / usize::from(config.cores);
-    let limits = Limits::default();
-    // A client that knows the limit waits, instead of being refused.
-    let own_streams_max = u32::try_from(core_streams_max / 2).unwrap_or(u32::MAX).max(1);
     Limits {
         connections_max: connections_max.min((memory_bytes / CONNECTION_BYTES) as usize),
-        streams_max: limits.streams_max.min(config.max_concurrent_streams).min(own_streams_max),
-        core_streams_max,
+        streams_max: config.max_concurrent_streams,
+        all_streams_max: (memory_bytes / 4 / STREAM_BYTES) as usize,
         message_bytes_max: crate::sizes::message_bytes(config.max_request_bytes),
         partial_bytes_max: crate::sizes::pending_bytes(config.max_request_bytes),
         ping_interval_min: config.keepalive_min_time,
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,
         grace: GRACE,
-        ..limits
+        ..Limits::default()
     }
 }
 

@@ -302,11 +302,6 @@ impl<D: Buf> Connection<D> {
         self.patience.spend(units).map_err(|_| Fault::Connection(Reason::ENHANCE_YOUR_CALM))
     }
 
-    /// Refuses streams of the peer while it has so many open, without a change of the settings that the peer knows.
-    pub fn limit_streams(&mut self, streams_max: u32) {
-        self.limits.streams_max = streams_max;
-    }
-
     /// Open streams.
     #[must_use]
     pub fn open_streams(&self) -> usize {

@@ -11,16 +11,17 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use cored_http2::{Connection, Head, Opened};
+use cored_http2::{Connection, End, Head, Opened};
 
 use super::body::Chunk;
 use super::clock::Sleep;
 use super::connection::{Ended, HEAD_BYTES_MAX};
-use super::grpc::Asked;
+use super::grpc::{self, Asked};
 use super::socket::{Buffers, Socket};
 use super::stop::{Stage, Ticket};
 use super::{Calls, Front, Limits, Origin, route};
 use crate::api::memory::Held;
+use crate::api::status::{Code, Status};
 
 pub(super) use exchange::{Exchange, fields};
 pub(super) use streams::Streams;
@@ -33,6 +34,11 @@ const CONNECTION_BYTES_MAX: u32 = 4 << 20;
 
 /// While this much output waits for the client, nothing more is read from it.
 const WAITING_BYTES_MAX: usize = 1 << 20;
+
+const TOO_MANY_STREAMS: Status = Status::fixed(
+    Code::ResourceExhausted,
+    "too many open streams: the server has no memory for more on this connection",
+);
 
 /// A connection, shared by its task and the tasks of its streams.
 pub(super) struct Wire {
@@ -87,8 +93,18 @@ pub(super) async fn serve<C: Calls>(
 ) -> Result<(), Ended> {
     let wire = Wire::new(&front.config.limits, &front.buffers);
     let quiet = Quiet::new(&front.config.limits);
-    let (wire, last, unread, streams) = (&wire, None, None, 0);
-    let mut driver = Driver { front, origin, socket, wire, last, quiet, unread, streams };
+    let mut driver = Driver {
+        front,
+        origin,
+        socket,
+        wire: &wire,
+        last: None,
+        quiet,
+        unread: None,
+        streams: 0,
+        spare_streams: 0,
+        has_rejected: false,
+    };
     poll_fn(|cx| driver.poll(cx, ticket)).await
 }
 
@@ -105,6 +121,10 @@ struct Driver<'a, C> {
     unread: Option<(usize, Held)>,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
+    /// How many more it may open before they are counted again.
+    spare_streams: usize,
+    /// Whether a stream was rejected for lack of memory. Only the first one is logged.
+    has_rejected: bool,
 }
 
 /// Ends all calls of the connection. Their tasks would wait for it for ever.
@@ -142,8 +162,7 @@ impl<C: Calls> Driver<'_, C> {
                 let waiting_bytes = connection.output().len() + self.socket.output_bytes();
                 let before = std::mem::replace(&mut self.streams, connection.open_streams());
                 let streams_max = self.front.streams.change(before, self.streams);
-                let own_max = self.front.config.limits.streams_max;
-                connection.limit_streams(own_max.min(streams_max.try_into().unwrap_or(u32::MAX)));
+                self.spare_streams = streams_max - self.streams;
                 (self.streams == 0, waiting_bytes, connection.has_left())
             };
             if has_left && is_sent {
@@ -226,15 +245,35 @@ impl<C: Calls> Driver<'_, C> {
 
     fn begin(&mut self, opened: Opened) {
         let exchange = Exchange::new(self.wire, opened.stream);
+        if self.spare_streams == 0 {
+            return self.reject(&opened.head, &exchange);
+        }
+        self.spare_streams -= 1;
         if let Some((head, asked)) = &self.last
             && Rc::ptr_eq(head, &opened.head)
         {
-            return super::grpc::call(self.front, asked.clone(), exchange);
+            return grpc::call(self.front, asked.clone(), exchange);
         }
         let asked = route::of_http2(self.front, self.origin, &opened.head, exchange);
         if let Some(asked) = asked {
             self.last = Some((opened.head, asked));
         }
+    }
+
+    /// Responds with an error. After `REFUSED_STREAM`, clients would retry silently.
+    fn reject(&mut self, request: &Head, exchange: &Exchange) {
+        if !std::mem::replace(&mut self.has_rejected, true) {
+            tracing::warn!(
+                remote_addr = self.origin.client.map(|client| client.to_string()),
+                streams = self.wire.connection.borrow().open_streams(),
+                "rejecting requests of a connection: its open streams have used up its share of the memory"
+            );
+        }
+        let response = match request.get("content-type").is_some_and(grpc::is_grpc) {
+            true => grpc::refused("200", &TOO_MANY_STREAMS),
+            false => Head::default().with(":status", "429"),
+        };
+        exchange.answer(&response.into(), None, End::Last);
     }
 }
 

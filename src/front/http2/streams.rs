@@ -1,27 +1,40 @@
-//! Limits the open streams of all connections of a core together, because each needs memory, even if its client sends
+//! Limits the open streams of all connections of the member together, because each needs memory, even if its client sends
 //! nothing. A connection may have more only while that leaves as many for all others.
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// A connection may always have so many: for a watch, a lease and two requests.
 const STREAMS_MIN: usize = 4;
 
-/// The open streams of a core.
+/// A core publishes its count when that has changed by so many, so that short calls write no memory that cores share.
+const PUBLISH_STEP: usize = 256;
+
+/// One core's view of the open streams.
 pub(in crate::front) struct Streams {
     max: usize,
+    /// The sum of `published` of all cores.
+    total: Arc<AtomicUsize>,
     open: Cell<usize>,
+    published: Cell<usize>,
 }
 
 impl Streams {
-    pub(in crate::front) fn new(max: usize) -> Streams {
-        Streams { max, open: Cell::new(0) }
+    pub(in crate::front) fn new(max: usize, total: Arc<AtomicUsize>) -> Streams {
+        Streams { max, total, open: Cell::new(0), published: Cell::new(0) }
     }
 
     /// A connection has `now` open streams, and had `before`. Returns how many it may have.
     pub(super) fn change(&self, before: usize, now: usize) -> usize {
         let open = self.open.get() + now - before;
         self.open.set(open);
-        let free = self.max.saturating_sub(open);
+        if open.abs_diff(self.published.get()) >= PUBLISH_STEP {
+            // Wraps around for a decrease.
+            self.total.fetch_add(open.wrapping_sub(self.published.replace(open)), Relaxed);
+        }
+        let elsewhere = self.total.load(Relaxed) - self.published.get();
+        let free = self.max.saturating_sub(open + elsewhere);
         (now + free.saturating_sub(now) / 2).max(STREAMS_MIN)
     }
 }
@@ -32,7 +45,7 @@ mod tests {
 
     #[test]
     fn no_connection_takes_more_streams_than_it_leaves() {
-        let streams = Streams::new(1000);
+        let streams = Streams::new(1000, Arc::default());
         assert_eq!(streams.change(0, 0), 500);
         assert_eq!(streams.change(0, 500), 500, "the first one has its share");
         assert_eq!(streams.change(0, 0), 250);
@@ -41,5 +54,15 @@ mod tests {
         assert_eq!(streams.change(0, 0), STREAMS_MIN, "none are left");
         assert_eq!(streams.change(500, 0), 250, "the first one is closed");
         assert_eq!(streams.change(250, 250), 375);
+    }
+
+    #[test]
+    fn the_cores_share_one_limit() {
+        let total = Arc::default();
+        let [first, second] = [0, 1].map(|_| Streams::new(100_000, Arc::clone(&total)));
+        assert_eq!(first.change(0, 50_000), 50_000);
+        assert_eq!(second.change(0, 0), 25_000);
+        first.change(50_000, 0);
+        assert_eq!(second.change(0, 0), 50_000);
     }
 }

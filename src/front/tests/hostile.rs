@@ -209,7 +209,7 @@ fn of_too_many_connections_those_of_the_busiest_address_are_closed() {
 
 #[test]
 fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
-    let server = TestServer::with(Limits { core_streams_max: 40, ..Limits::default() });
+    let server = TestServer::with(Limits { all_streams_max: 40, ..Limits::default() });
     let address = server.address;
     let counts = client(&server, async |_| {
         let (mut open, mut counts) = (Vec::new(), Vec::new());
@@ -218,16 +218,17 @@ fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
             let (mut client, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
             tokio::spawn(connection);
             let before = open.len();
-            let refused = loop {
+            let status = loop {
                 client = client.ready().await.expect("open");
                 let request = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
                 let (response, sender) = client.send_request(request, false).expect("sent");
-                match response.await {
-                    Ok(headers) => open.push((headers, sender)),
-                    Err(error) => break error.reason(),
+                let response = response.await.expect("headers");
+                match response.headers().get("grpc-status").cloned() {
+                    None => open.push((response, sender)),
+                    Some(status) => break status,
                 }
             };
-            assert_eq!(refused, Some(h2::Reason::REFUSED_STREAM));
+            assert_eq!(status, "8", "RESOURCE_EXHAUSTED");
             counts.push(open.len() - before);
         }
         counts
