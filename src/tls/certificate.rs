@@ -1,207 +1,263 @@
-//! Reads certificates, and checks those that webpki refuses but Go, and therefore etcd, accepts:
-//! certificates of version 1, which `openssl x509 -req` makes, and certificates that may sign
-//! others, which `openssl req -x509` makes.
+//! Parses a certificate as Go's `crypto/x509` does, and checks signatures with its key. Chains are validated in
+//! [`chain`](super::chain).
 
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::collections::HashSet;
+use std::sync::Arc;
 
-use rustls::crypto::WebPkiSupportedAlgorithms;
-use rustls::pki_types::{
-    CertificateDer, ServerName, SubjectPublicKeyInfoDer, TrustAnchor, UnixTime,
-};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore};
-use webpki::{EndEntityCert, RawPublicKeyEntity, spki_for_anchor};
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer};
+use rustls::{CertificateError, DigitallySignedStruct, OtherError};
+use webpki::RawPublicKeyEntity;
+use x509_parser::asn1_rs::{Oid, Tag};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::{ExtendedKeyUsage, GeneralName, ParsedExtension};
+use x509_parser::extensions::{
+    BasicConstraints, ExtendedKeyUsage, GeneralName, ParsedExtension, X509Extension,
+};
+use x509_parser::oid_registry::{OID_PKIX_AUTHORITY_INFO_ACCESS, OID_SIG_ED25519};
 use x509_parser::prelude::FromDer as _;
-use x509_parser::time::ASN1Time;
-use x509_parser::x509::X509Version;
+use x509_parser::public_key::PublicKey;
+use x509_parser::x509::{AttributeTypeAndValue, X509Version};
 
-use super::Error;
-use crate::config::tls::Allowed;
+use super::names::{Constraints, Name};
+use super::policies::Policies;
 
-/// Which side of a connection a certificate is used for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
-    Server,
-    Client,
-}
+/// The sizes of RSA keys that AWS-LC verifies with. Go also accepts 1,024 bits.
+const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
-pub(super) fn parse<'a>(
-    certificate: &'a CertificateDer<'_>,
-) -> Result<X509Certificate<'a>, rustls::Error> {
-    match X509Certificate::from_der(certificate) {
-        Ok((_, parsed)) => Ok(parsed),
-        Err(_) => Err(CertificateError::BadEncoding.into()),
-    }
-}
-
-/// The common name, if there is one. If there are several, the last one is used, as in Go.
-pub(super) fn common_name<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {
-    let name = certificate.subject().iter_common_name().last()?;
-    name.as_str().ok().filter(|name| !name.is_empty())
-}
-
-/// Whether webpki refuses the certificate, regardless of its issuer.
-pub(super) fn needs_own_check(certificate: &X509Certificate<'_>) -> bool {
-    is_version_1(certificate) || certificate.is_ca()
-}
-
-pub(super) fn is_version_1(certificate: &X509Certificate<'_>) -> bool {
-    certificate.version() != X509Version::V3
-}
-
-/// Accepts a certificate that is valid at `now`, may be used for `purpose`, and was signed directly
-/// by one of `authorities`.
-pub(super) fn check(
-    certificate: &X509Certificate<'_>,
-    authorities: &RootCertStore,
-    algorithms: &WebPkiSupportedAlgorithms,
-    now: UnixTime,
-    purpose: Purpose,
-) -> Result<(), rustls::Error> {
-    let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-    let now = ASN1Time::from_timestamp(seconds).map_err(|_| CertificateError::BadEncoding)?;
-    if now < certificate.validity().not_before {
-        return Err(CertificateError::NotValidYet.into());
-    }
-    if now > certificate.validity().not_after {
-        return Err(CertificateError::Expired.into());
-    }
-    let is_unknown = |extension: &ParsedExtension<'_>| {
-        use ParsedExtension::{ParseError, Unparsed, UnsupportedExtension};
-        matches!(extension, ParseError { .. } | UnsupportedExtension { .. } | Unparsed)
-    };
-    let mut extensions = certificate.extensions().iter();
-    if extensions.any(|extension| extension.critical && is_unknown(extension.parsed_extension())) {
-        return Err(CertificateError::UnhandledCriticalExtension.into());
-    }
-    let serves = |usage: &ExtendedKeyUsage<'_>| match purpose {
-        Purpose::Server => usage.any || usage.server_auth,
-        Purpose::Client => usage.any || usage.client_auth,
-    };
-    match certificate.extended_key_usage() {
-        Ok(usage) if usage.as_ref().is_none_or(|usage| serves(usage.value)) => {}
-        Ok(_) => return Err(CertificateError::InvalidPurpose.into()),
-        Err(_) => return Err(CertificateError::BadEncoding.into()),
-    }
-    let is_signed_by = |authority: &TrustAnchor<'_>| {
-        let subject = DistinguishedName::in_sequence(&authority.subject);
-        // Authorities with name constraints are not accepted here: only webpki checks these.
-        subject.as_ref() == certificate.issuer().as_raw()
-            && authority.name_constraints.is_none()
-            && is_signed_with(certificate, &spki_for_anchor(authority), algorithms)
-    };
-    match authorities.roots.iter().any(is_signed_by) {
-        true => Ok(()),
-        false => Err(CertificateError::UnknownIssuer.into()),
-    }
-}
-
-fn is_signed_with(
-    certificate: &X509Certificate<'_>,
-    key: &SubjectPublicKeyInfoDer<'_>,
-    algorithms: &WebPkiSupportedAlgorithms,
-) -> bool {
-    let Ok(key) = RawPublicKeyEntity::try_from(key) else { return false };
-    let (signed, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value);
-    let mut algorithms = algorithms.all.iter();
-    algorithms.any(|algorithm| key.verify_signature(*algorithm, signed, &signature.data).is_ok())
-}
-
-/// Whether a message of a TLS 1.2 handshake was signed with the key of this certificate, which has
-/// version 1.
-pub(super) fn has_signed(
-    certificate: &X509Certificate<'_>,
-    message: &[u8],
-    signature: &DigitallySignedStruct,
-    algorithms: &WebPkiSupportedAlgorithms,
-) -> bool {
-    let key = key(certificate);
-    let Ok(key) = RawPublicKeyEntity::try_from(&key) else { return false };
-    let scheme = algorithms.mapping.iter().find(|(scheme, _)| *scheme == signature.scheme);
-    scheme.is_some_and(|(_, algorithms)| {
-        algorithms.iter().any(|algorithm| {
-            key.verify_signature(*algorithm, message, signature.signature()).is_ok()
-        })
-    })
-}
-
-pub(super) fn key<'a>(certificate: &X509Certificate<'a>) -> SubjectPublicKeyInfoDer<'a> {
-    SubjectPublicKeyInfoDer::from(certificate.tbs_certificate.subject_pki.raw)
-}
-
-/// The names that are allowed. A certificate must have one of them.
+/// A certificate of any version, with the extensions that affect its validity.
 #[derive(Debug)]
-pub(super) enum Names {
-    All,
-    Common(Vec<String>),
-    Hosts(Vec<ServerName<'static>>),
+pub(super) struct Certificate<'a> {
+    pub(super) x509: X509Certificate<'a>,
+    /// The subject alternative names of the kinds that Go knows.
+    pub(super) names: Vec<Name<'a>>,
+    pub(super) basic_constraints: Option<BasicConstraints>,
+    /// False if it has a key usage without `keyCertSign`.
+    pub(super) may_sign_certificates: bool,
+    pub(super) extended_key_usage: Option<ExtendedKeyUsage<'a>>,
+    pub(super) name_constraints: Option<Constraints<'a>>,
+    pub(super) policies: Policies<'a>,
+    pub(super) has_unhandled_critical_extension: bool,
 }
 
-impl Names {
-    pub(super) fn new(allowed: &Allowed) -> Result<Names, Error> {
-        let host = |name: &String| {
-            ServerName::try_from(name.clone()).map_err(|_| Error::Host(name.clone()))
+/// An error for which rustls has no variant. It is logged with this reason.
+pub(super) fn invalid(why: impl Into<String>) -> CertificateError {
+    let why: Box<dyn std::error::Error + Send + Sync> = why.into().into();
+    CertificateError::Other(OtherError(Arc::from(why)))
+}
+
+impl<'a> Certificate<'a> {
+    /// Parses exactly one certificate in DER.
+    pub(super) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, CertificateError> {
+        let Ok(([], x509)) = X509Certificate::from_der(der) else {
+            return Err(CertificateError::BadEncoding);
         };
-        Ok(match allowed {
-            Allowed::All => Names::All,
-            Allowed::CommonNames(names) => Names::Common(names.clone()),
-            Allowed::Hostnames(names) => {
-                Names::Hosts(names.iter().map(host).collect::<Result<_, _>>()?)
-            }
-        })
+        if x509.version().0 > X509Version::V3.0 || x509.signature != x509.signature_algorithm {
+            return Err(CertificateError::BadEncoding);
+        }
+        if x509.raw_serial().first().is_none_or(|first| first & 0x80 != 0) {
+            return Err(invalid("negative serial number"));
+        }
+        let has_extensions = x509.version() == X509Version::V3;
+        let extensions = if has_extensions { x509.extensions().to_vec() } else { Vec::new() };
+        let mut certificate = Certificate {
+            x509,
+            names: Vec::new(),
+            basic_constraints: None,
+            may_sign_certificates: true,
+            extended_key_usage: None,
+            name_constraints: None,
+            policies: Policies::default(),
+            has_unhandled_critical_extension: false,
+        };
+        let mut seen = HashSet::new();
+        for extension in &extensions {
+            let malformed =
+                || invalid(format!("malformed or duplicate extension {}", extension.oid));
+            let is_new = seen.insert(extension.oid.as_bytes());
+            let is_handled =
+                certificate.read(extension).filter(|_| is_new).ok_or_else(malformed)?;
+            certificate.has_unhandled_critical_extension |= extension.critical && !is_handled;
+        }
+        Ok(certificate)
     }
 
-    pub(super) fn allow(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let is_allowed = match self {
-            Names::All => true,
-            Names::Common(names) => {
-                let parsed = parse(certificate)?;
-                common_name(&parsed).is_some_and(|own| names.iter().any(|name| name == own))
+    /// Parses the certificates that a peer sends after its own.
+    pub(super) fn parse_all(
+        all: &'a [CertificateDer<'_>],
+    ) -> Result<Vec<Certificate<'a>>, CertificateError> {
+        all.iter().map(|der| Certificate::parse(der)).collect()
+    }
+
+    /// Records an extension. Returns whether Go handles it; `None` if it is malformed.
+    fn read(&mut self, extension: &X509Extension<'a>) -> Option<bool> {
+        match extension.parsed_extension() {
+            ParsedExtension::BasicConstraints(it) => self.basic_constraints = Some(it.clone()),
+            ParsedExtension::KeyUsage(it) => {
+                self.may_sign_certificates = it.flags == 0 || it.key_cert_sign();
             }
-            Names::Hosts(hosts) => EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
-                hosts.iter().any(|host| parsed.verify_is_valid_for_subject_name(host).is_ok())
-            }),
+            // An empty list restricts nothing.
+            ParsedExtension::ExtendedKeyUsage(_) if extension.value == [0x30, 0] => {}
+            ParsedExtension::ExtendedKeyUsage(it) => self.extended_key_usage = Some(it.clone()),
+            ParsedExtension::SubjectAlternativeName(it) => {
+                self.names = it.general_names.iter().filter_map(Name::of).collect();
+                let is_corrupt = |name| matches!(name, &GeneralName::Invalid(Tag(1 | 2 | 6), _));
+                let is_valid = self.names.iter().all(Name::is_well_formed);
+                return (is_valid && !it.general_names.iter().any(is_corrupt))
+                    .then_some(!self.names.is_empty());
+            }
+            ParsedExtension::NameConstraints(it) => {
+                return Some(self.name_constraints.insert(Constraints::of(it)?).is_complete);
+            }
+            ParsedExtension::CertificatePolicies(it) => {
+                self.policies.asserted = it.iter().map(|it| it.policy_id.clone()).collect();
+            }
+            ParsedExtension::PolicyMappings(it) => self.policies.mappings.clone_from(&it.mappings),
+            ParsedExtension::PolicyConstraints(it) => {
+                self.policies.require_explicit = it.require_explicit_policy;
+                self.policies.inhibit_mapping = it.inhibit_policy_mapping;
+            }
+            ParsedExtension::InhibitAnyPolicy(it) => {
+                self.policies.inhibit_any = Some(it.skip_certs)
+            }
+            _ => {
+                return match extension.oid.as_bytes() {
+                    // The extensions above, below 2.5.29.
+                    [0x55, 0x1d, 15 | 17 | 19 | 30 | 32 | 33 | 36 | 37 | 54] => None,
+                    // CRL distribution points.
+                    [0x55, 0x1d, 31] => Some(true),
+                    // RFC 5280 forbids critical key identifiers and authority information.
+                    [0x55, 0x1d, 14 | 35] if extension.critical => None,
+                    _ if extension.critical && extension.oid == OID_PKIX_AUTHORITY_INFO_ACCESS => {
+                        None
+                    }
+                    _ => Some(false),
+                };
+            }
+        }
+        Some(true)
+    }
+
+    /// The subject in DER.
+    pub(super) fn subject(&self) -> &[u8] {
+        self.x509.subject().as_raw()
+    }
+
+    /// The issuer in DER.
+    pub(super) fn issuer(&self) -> &[u8] {
+        self.x509.issuer().as_raw()
+    }
+
+    /// The common name, if there is one. If there are several, the last one is used, as in Go.
+    pub(super) fn common_name(&self) -> Option<String> {
+        text(self.x509.subject().iter_common_name().last()?).filter(|name| !name.is_empty())
+    }
+
+    /// The public key. The error says why it is too weak or not supported.
+    pub(super) fn key(&self) -> Result<SubjectPublicKeyInfoDer<'a>, CertificateError> {
+        let key = &self.x509.tbs_certificate.subject_pki;
+        let found = match key.parsed() {
+            Ok(PublicKey::RSA(rsa)) => {
+                let zeros = rsa.modulus.iter().take_while(|byte| **byte == 0).count();
+                let high = rsa.modulus.get(zeros).map_or(0, |byte| byte.leading_zeros() as usize);
+                let bits = 8 * (rsa.modulus.len() - zeros) - high;
+                (!RSA_BITS.contains(&bits)).then(|| format!("an RSA key of {bits} bits"))
+            }
+            Ok(PublicKey::EC(point)) => {
+                let bits = point.key_size();
+                (bits < 256).then(|| format!("an ECDSA key of {bits} bits"))
+            }
+            _ if key.algorithm.algorithm == OID_SIG_ED25519 => None,
+            _ => Some(format!("a key of type {}", key.algorithm.algorithm)),
         };
-        match is_allowed {
+        match found {
+            None => Ok(key.raw.into()),
+            Some(found) => Err(invalid(format!(
+                "weak or unsupported key: the certificate of {} has {found}; \
+                 use RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519",
+                self.label()
+            ))),
+        }
+    }
+
+    /// The subject for error messages, shortened because the peer chooses it.
+    pub(super) fn label(&self) -> String {
+        self.x509.subject().to_string().chars().take(200).collect()
+    }
+
+    /// Checks that the key of this certificate has signed `child`.
+    pub(super) fn verify_signature_of(
+        &self,
+        child: &Certificate<'_>,
+        algorithms: &WebPkiSupportedAlgorithms,
+    ) -> Result<(), CertificateError> {
+        let named = &child.x509.signature_algorithm.algorithm;
+        // As in Go, only the OID counts: some tools add a NULL parameter.
+        let is_named = |algorithm: &&dyn SignatureVerificationAlgorithm| {
+            Oid::from_der(&algorithm.signature_alg_id()).is_ok_and(|(_, oid)| oid == *named)
+        };
+        let algorithms: Vec<_> = algorithms.all.iter().copied().filter(is_named).collect();
+        if algorithms.is_empty() {
+            return Err(invalid(format!(
+                "the certificate of {} has an insecure or unknown signature algorithm ({named}); use SHA-256",
+                child.label()
+            )));
+        }
+        self.verify(
+            &algorithms,
+            child.x509.tbs_certificate.as_ref(),
+            &child.x509.signature_value.data,
+        )
+    }
+
+    /// Checks the signature of a TLS 1.2 handshake.
+    pub(super) fn verify_tls12(
+        &self,
+        message: &[u8],
+        signed: &DigitallySignedStruct,
+        algorithms: &WebPkiSupportedAlgorithms,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let scheme = algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+        self.verify(scheme.map_or(&[], |(_, algorithms)| algorithms), message, signed.signature())?;
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    /// Checks the signature of a TLS 1.3 handshake.
+    pub(super) fn verify_tls13(
+        &self,
+        message: &[u8],
+        signed: &DigitallySignedStruct,
+        algorithms: &WebPkiSupportedAlgorithms,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature_with_raw_key(message, &self.key()?, signed, algorithms)
+    }
+
+    fn verify(
+        &self,
+        algorithms: &[&dyn SignatureVerificationAlgorithm],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), CertificateError> {
+        let key = self.key()?;
+        let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+        match algorithms.iter().any(|it| key.verify_signature(*it, message, signature).is_ok()) {
             true => Ok(()),
-            false => Err(rustls::Error::General("client certificate authentication failed".into())),
+            false => Err(CertificateError::BadSignature),
         }
     }
 }
 
-/// Whether a certificate contains the address that its owner connects from, or the name of a host
-/// with this address. A certificate without names is accepted for all addresses. This may send DNS
-/// requests.
-pub(super) fn is_for_address(certificate: &X509Certificate<'_>, address: IpAddr) -> bool {
-    let Ok(Some(names)) = certificate.subject_alternative_name() else { return true };
-    let names = &names.value.general_names;
-    let hosts = names.iter().filter_map(|name| match name {
-        GeneralName::DNSName(host) => Some(*host),
-        _ => None,
-    });
-    let hosts: Vec<&str> = hosts.collect();
-    let octets = match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    };
-    let mut addresses = names.iter().filter_map(|name| match name {
-        GeneralName::IPAddress(octets) => Some(*octets),
-        _ => None,
-    });
-    if addresses.clone().next().is_none() && hosts.is_empty() {
-        return true;
+/// The value of an attribute, in any of the string types that Go decodes.
+fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.as_slice();
+    match attribute.attr_value().tag() {
+        // Go reads it as Latin-1.
+        Tag::T61String => Some(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let (units, []) = bytes.as_chunks::<2>() else { return None };
+            let units = units.strip_suffix(&[[0, 0]]).unwrap_or(units);
+            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
+        }
+        _ => attribute.as_str().ok().map(str::to_owned),
     }
-    if addresses.any(|named| named == octets) {
-        return true;
-    }
-    let (patterns, hosts): (Vec<&str>, Vec<&str>) =
-        hosts.into_iter().partition(|host| host.starts_with("*."));
-    let has_address = |host: &&str| {
-        (*host, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|found| found.ip() == address))
-    };
-    // Wildcards are compared with the name of the address, which only a reverse lookup can tell.
-    let fits = |own: &str| patterns.iter().any(|pattern| own.ends_with(&pattern[1..]));
-    hosts.iter().any(has_address)
-        || !patterns.is_empty() && dns_lookup::lookup_addr(&address).is_ok_and(|own| fits(&own))
 }

@@ -5,22 +5,18 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature,
-    verify_tls13_signature,
-};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore,
-    SignatureScheme, SupportedProtocolVersion,
+    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme,
+    SupportedProtocolVersion,
 };
-use webpki::EndEntityCert;
 
-use super::certificate::{self, Names, Purpose};
-use super::{Error, Session, files, provider, versions};
+use super::certificate::Certificate;
+use super::chain::{Purpose, Roots};
+use super::{Error, Session, files, names, provider, versions};
 use crate::config::tls::{Allowed, Pair, Tls};
 
 /// Which certificates of servers are accepted.
@@ -116,15 +112,15 @@ fn connecting(
     allowed: &Allowed,
     pair: Option<&Pair>,
 ) -> Result<ClientConfig, Error> {
-    let authorities = match trust {
+    let roots = match trust {
         Trust::File(path) => Some(files::authorities(Some(path))?),
         Trust::System => Some(files::authorities(None)?),
         Trust::All => None,
     };
     let servers = ServerVerifier {
-        chain: authorities.map(|found| Chain::new(found, &provider)).transpose()?,
+        roots,
         algorithms: provider.signature_verification_algorithms,
-        names: Names::new(allowed)?,
+        allowed: allowed.clone(),
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder.with_protocol_versions(versions)?;
@@ -142,25 +138,9 @@ fn connecting(
 #[derive(Debug)]
 struct ServerVerifier {
     /// `None` accepts certificates of all issuers. The server must still have the key.
-    chain: Option<Chain>,
+    roots: Option<Roots>,
     algorithms: WebPkiSupportedAlgorithms,
-    names: Names,
-}
-
-#[derive(Debug)]
-struct Chain {
-    usual: Arc<WebPkiServerVerifier>,
-    authorities: Arc<RootCertStore>,
-}
-
-impl Chain {
-    fn new(authorities: RootCertStore, provider: &Arc<CryptoProvider>) -> Result<Chain, Error> {
-        let (authorities, provider) = (Arc::new(authorities), Arc::clone(provider));
-        let builder =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&authorities), provider);
-        let usual = builder.build().map_err(|error| rustls::Error::General(error.to_string()))?;
-        Ok(Chain { usual, authorities })
-    }
+    allowed: Allowed,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -169,24 +149,20 @@ impl ServerCertVerifier for ServerVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.names.allow(end_entity)?;
-        let Some(Chain { usual, authorities }) = &self.chain else {
-            return Ok(ServerCertVerified::assertion());
-        };
-        let parsed = certificate::parse(end_entity)?;
-        if !certificate::needs_own_check(&parsed) {
-            return usual.verify_server_cert(end_entity, intermediates, name, ocsp, now);
+        let leaf = Certificate::parse(end_entity)?;
+        names::check_allowed(&leaf, &self.allowed)?;
+        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
+        let intermediates = Certificate::parse_all(intermediates)?;
+        roots.verify(&leaf, &intermediates, Purpose::Server, now, &self.algorithms)?;
+        if !names::is_for_host(&leaf, &name.to_str()) {
+            let expected = name.to_owned();
+            let presented = leaf.names.iter().map(ToString::to_string).collect();
+            return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
         }
-        certificate::check(&parsed, authorities, &self.algorithms, now, Purpose::Server)?;
-        let is_named = EndEntityCert::try_from(end_entity)
-            .is_ok_and(|parsed| parsed.verify_is_valid_for_subject_name(name).is_ok());
-        match is_named {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(CertificateError::NotValidForName.into()),
-        }
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -195,7 +171,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        Certificate::parse(certificate)?.verify_tls12(message, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -204,7 +180,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        Certificate::parse(certificate)?.verify_tls13(message, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -2,29 +2,26 @@
 //! has signed it, it is valid now and not revoked, and it has an allowed name.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
-use super::certificate::{self, Names, Purpose};
-use super::{Error, files, provider};
-use crate::config::tls::Tls;
+use super::certificate::Certificate;
+use super::chain::{Purpose, Roots};
+use super::{Error, files, names, provider};
+use crate::config::tls::{Allowed, Tls};
 
 /// Checks the certificates of clients.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    chain: Arc<dyn ClientCertVerifier>,
-    authorities: Arc<RootCertStore>,
+    roots: Roots,
     algorithms: WebPkiSupportedAlgorithms,
+    /// Serial numbers. As in etcd, the issuer is not compared.
     revoked: HashSet<Vec<u8>>,
-    names: Names,
+    allowed: Allowed,
 }
 
 impl ClientVerifier {
@@ -33,29 +30,18 @@ impl ClientVerifier {
         if !tls.demands_certificate() {
             return Ok(None);
         }
-        let authorities = Arc::new(files::authorities(tls.trusted_ca_file.as_deref())?);
-        let provider = provider(tls);
-        let algorithms = provider.signature_verification_algorithms;
-        let builder =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), provider);
-        let chain = builder.build().map_err(|error| rustls::Error::General(error.to_string()))?;
-        let revoked = tls.crl_file.as_deref().map(files::revoked).transpose()?.unwrap_or_default();
-        let names = Names::new(&tls.allowed)?;
-        Ok(Some(ClientVerifier { chain, authorities, algorithms, revoked, names }))
-    }
-
-    /// As in etcd, only the serial number is compared, not the issuer.
-    fn check_revoked(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        match self.revoked.contains(certificate::parse(certificate)?.raw_serial()) {
-            true => Err(CertificateError::Revoked.into()),
-            false => Ok(()),
-        }
+        Ok(Some(ClientVerifier {
+            roots: files::authorities(tls.trusted_ca_file.as_deref())?,
+            algorithms: provider(tls).signature_verification_algorithms,
+            revoked: tls.crl_file.as_deref().map(files::revoked).transpose()?.unwrap_or_default(),
+            allowed: tls.allowed.clone(),
+        }))
     }
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chain.root_hint_subjects()
+        self.roots.subjects()
     }
 
     fn verify_client_cert(
@@ -64,18 +50,13 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let parsed = certificate::parse(end_entity)?;
-        if certificate::needs_own_check(&parsed) {
-            let (authorities, algorithms) = (&self.authorities, &self.algorithms);
-            certificate::check(&parsed, authorities, algorithms, now, Purpose::Client)?;
-        } else {
-            self.chain.verify_client_cert(end_entity, intermediates, now)?;
+        let (leaf, others) =
+            (Certificate::parse(end_entity)?, Certificate::parse_all(intermediates)?);
+        self.roots.verify(&leaf, &others, Purpose::Client, now, &self.algorithms)?;
+        if others.iter().chain([&leaf]).any(|it| self.revoked.contains(it.x509.raw_serial())) {
+            return Err(CertificateError::Revoked.into());
         }
-        if !self.revoked.is_empty() {
-            self.check_revoked(end_entity)?;
-            intermediates.iter().try_for_each(|certificate| self.check_revoked(certificate))?;
-        }
-        self.names.allow(end_entity)?;
+        names::check_allowed(&leaf, &self.allowed)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -85,14 +66,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let parsed = certificate::parse(certificate)?;
-        if !certificate::is_version_1(&parsed) {
-            return self.chain.verify_tls12_signature(message, certificate, signature);
-        }
-        match certificate::has_signed(&parsed, message, signature, &self.algorithms) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
-        }
+        Certificate::parse(certificate)?.verify_tls12(message, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -101,11 +75,10 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let key = certificate::key(&certificate::parse(certificate)?);
-        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
+        Certificate::parse(certificate)?.verify_tls13(message, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }

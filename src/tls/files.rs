@@ -4,16 +4,18 @@ use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
-use rustls::{InconsistentKeys, RootCertStore};
+use rustls::sign::{CertifiedKey, SigningKey};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::revocation_list::CertificateRevocationList;
 
 use super::Error;
+use super::certificate::Certificate;
+use super::chain::Roots;
 use crate::config::tls::Pair;
 
 /// Identifies the content of a file: time of the last change (seconds and nanoseconds), size, and
@@ -37,20 +39,33 @@ fn wrong(path: &Path, why: impl ToString) -> Error {
 pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
     let Pair { cert_file, key_file } = pair;
     let chain = certificates(cert_file)?;
-    let key = PrivateKeyDer::from_pem_slice(&read(key_file)?)
-        .map_err(|_| wrong(key_file, "tls: failed to find any PEM data in key input"))?;
-    let key = provider
-        .key_provider
-        .load_private_key(key)
-        .map_err(|error| wrong(key_file, format!("tls: failed to parse private key: {error}")))?;
-    let certified = CertifiedKey::new(chain, key);
-    match certified.keys_match() {
-        Err(rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
-            Err(wrong(key_file, "tls: private key does not match public key"))
-        }
-        // If the certificate cannot be compared with the key, the other side may still accept it.
-        _ => Ok(certified),
+    let public = Certificate::parse(&chain[0]).and_then(|leaf| leaf.key());
+    let public = public.map_err(|error| wrong(cert_file, format!("x509: {error}")))?;
+    let key = private_key(key_file, provider)?;
+    if key.public_key().is_some_and(|own| own != public) {
+        return Err(wrong(key_file, "tls: private key does not match public key"));
     }
+    Ok(CertifiedKey::new(chain, key))
+}
+
+/// Reads the first private key. As in Go, its label may be anything that ends in `PRIVATE KEY` (Talos writes `ED25519
+/// PRIVATE KEY`), and does not determine the format: PKCS #8, PKCS #1 or SEC 1.
+fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, Error> {
+    let bytes = read(path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines = text.lines().map(|line| match line.trim_end().strip_suffix(" PRIVATE KEY-----") {
+        Some(start) if start.starts_with("-----BEGIN") => "-----BEGIN PRIVATE KEY-----",
+        Some(start) if start.starts_with("-----END") => "-----END PRIVATE KEY-----",
+        _ => line,
+    });
+    let key = PrivateKeyDer::from_pem_slice(lines.collect::<Vec<_>>().join("\n").as_bytes())
+        .map_err(|_| wrong(path, "tls: failed to find any PEM data in key input"))?;
+    let der = || key.secret_der().to_vec();
+    let load = |key| provider.key_provider.load_private_key(key);
+    load(PrivateKeyDer::Pkcs8(der().into()))
+        .or_else(|_| load(PrivateKeyDer::Pkcs1(der().into())))
+        .or_else(|_| load(PrivateKeyDer::Sec1(der().into())))
+        .map_err(|error| wrong(path, format!("tls: failed to parse private key: {error}")))
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
@@ -64,19 +79,22 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
 }
 
 /// The certificates of trusted authorities: those in the file, or those that this machine trusts.
-pub(super) fn authorities(path: Option<&Path>) -> Result<RootCertStore, Error> {
-    let mut store = RootCertStore::empty();
+pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
+    let mut roots = Roots::default();
     match path {
         Some(path) => {
             for certificate in certificates(path)? {
-                store.add(certificate).map_err(|error| wrong(path, error))?;
+                roots.add(certificate).map_err(|error| wrong(path, format!("x509: {error}")))?;
             }
         }
         None => {
-            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            for certificate in rustls_native_certs::load_native_certs().certs {
+                // As in Go, a malformed certificate of the system is skipped.
+                let _ = roots.add(certificate);
+            }
         }
     }
-    Ok(store)
+    Ok(roots)
 }
 
 /// The serial numbers of revoked certificates. The file contains one list in DER, or any number of

@@ -6,7 +6,10 @@
 //! server           settings of a listening side; reads changed files again
 //! client_verifier  checks certificates of clients
 //! client           settings of a connecting side; checks certificates of servers
-//! certificate      the content of certificates, and checks that webpki cannot do
+//! certificate      parses a certificate, and checks signatures
+//! chain            validates certificate chains by Go's rules
+//! names            host names and name constraints
+//! policies         certificate policies
 //! files            reads certificates, keys and lists of revoked certificates
 //! self_signed      makes self-signed certificates
 //! handshake        threads that do the handshakes of accepted connections
@@ -15,10 +18,13 @@
 //! ```
 
 mod certificate;
+mod chain;
 mod client;
 mod client_verifier;
 mod files;
 mod handshake;
+mod names;
+mod policies;
 mod reader;
 mod self_signed;
 mod server;
@@ -70,9 +76,6 @@ pub enum Error {
         /// The reason.
         why: String,
     },
-    /// The name of a host is invalid.
-    #[error("invalid name of a host: {0:?}")]
-    Host(String),
     /// The files or flags are invalid in another way.
     #[error("tls: {0}")]
     Rules(#[from] rustls::Error),

@@ -11,10 +11,10 @@ use rustls::server::danger::ClientCertVerifier as _;
 use rustls::sign::SingleCertAndKey;
 use rustls::{CertificateError, HandshakeKind, ServerConfig, ServerConnection};
 
-use super::certificate;
+use super::certificate::Certificate;
 use super::client_verifier::ClientVerifier;
 use super::files::{self, Stamp};
-use super::{Error, provider, versions};
+use super::{Error, names, provider, versions};
 use crate::config::tls::Tls;
 
 /// The protocols above TLS (ALPN), the preferred one first.
@@ -89,13 +89,13 @@ impl Server {
         if connection.handshake_kind() == Some(HandshakeKind::Resumed) {
             clients.verify_client_cert(certificate, others, UnixTime::now())?;
         }
-        let certificate = certificate::parse(certificate)?;
+        let certificate = Certificate::parse(certificate)?;
         if let Some(address) = address.filter(|_| self.tls.check_address)
-            && !certificate::is_for_address(&certificate, address.to_canonical())
+            && !names::is_for_address(&certificate, address.to_canonical())
         {
             return Err(CertificateError::NotValidForName.into());
         }
-        let name = certificate::common_name(&certificate).filter(|_| self.tls.client_cert_auth);
+        let name = certificate.common_name().filter(|_| self.tls.client_cert_auth);
         Ok(name.map(Arc::from))
     }
 }

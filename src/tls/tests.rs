@@ -13,6 +13,7 @@ use rcgen::{
     KeyPair, date_time_ymd,
 };
 use rustls::crypto::aws_lc_rs::cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256;
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use rustls::{
     CipherSuiteCommon, ClientConfig, ClientConnection, ConnectionCommon, SupportedCipherSuite,
     Tls12CipherSuite,
@@ -194,6 +195,28 @@ fn certificates_that_could_sign_others_are_checked_too() {
     }
 }
 
+#[test]
+fn members_accept_chains_and_pinned_certificates_in_both_directions() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let directory = directory.path();
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let key = KeyPair::generate().expect("a key");
+    let intermediate = CertifiedIssuer::signed_by(params, key, &authority(directory));
+    let intermediate = intermediate.expect("a certificate");
+    let pair = issue(&intermediate, directory, "member", |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
+    });
+    let chained = rules(directory, pair.clone());
+    assert!(meet(&chained, &chained, "127.0.0.1").is_err(), "the intermediate is missing");
+    let pinned = Tls { trusted_ca_file: Some(pair.cert_file.clone()), ..chained.clone() };
+    meet(&pinned, &pinned, "127.0.0.1").expect("the certificate itself is trusted");
+    let leaf = fs::read_to_string(&pair.cert_file).expect("written");
+    fs::write(&pair.cert_file, leaf + &intermediate.pem()).expect("written");
+    meet(&chained, &chained, "127.0.0.1").expect("the chain is complete");
+}
+
 fn pass<A, B>(from: &mut ConnectionCommon<A>, to: &mut ConnectionCommon<B>) {
     let mut sent = Vec::new();
     while from.wants_write() {
@@ -224,7 +247,9 @@ fn a_session_ends_when_its_key_has_encrypted_enough() {
     provider.cipher_suites = vec![SupportedCipherSuite::Tls12(suite)];
     let builder = ClientConfig::builder_with_provider(Arc::new(provider));
     let builder = builder.with_safe_default_protocol_versions().expect("TLS 1.2");
-    let authorities = files::authorities(Some(&pair.cert_file)).expect("a certificate");
+    let mut authorities = rustls::RootCertStore::empty();
+    let own = CertificateDer::from_pem_file(&pair.cert_file).expect("a certificate");
+    authorities.add(own).expect("a certificate");
     let config = builder.with_root_certificates(authorities).with_no_client_auth();
     let host = "localhost".try_into().expect("a name");
     let mut client = ClientConnection::new(Arc::new(config), host).expect("a client");
