@@ -27,6 +27,7 @@ macro_rules! on_both {
 #[path = "../common/mod.rs"]
 mod common;
 
+mod certificates;
 mod configs;
 mod runbooks;
 
