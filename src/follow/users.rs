@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use super::follower::Follower;
 use super::{Error, copy};
+use crate::api::status::Status;
 use crate::auth::Store;
 use crate::client::{self, Settings};
 use crate::request::Import;
@@ -40,9 +41,22 @@ impl Follower {
             // etcd 3.4
             Err(client::Error::Status { code: UNIMPLEMENTED, .. }) => {
                 let there = self.source.call(&pb::AuthUserListRequest {}).await?.users;
+                if !there.is_empty() && !self.users.is_enabled() && self.requires_login().await? {
+                    return Ok(Some(false));
+                }
                 Ok((there.is_empty() && self.users.is_empty()).then_some(true))
             }
             Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Whether authentication is enabled at a source without `AuthStatus`. The error for a login without a name tells.
+    async fn requires_login(&self) -> Result<bool, Error> {
+        match self.source.call(&pb::AuthenticateRequest::default()).await {
+            Err(client::Error::Status { message, .. }) => {
+                Ok(message == Status::AUTH_FAILED.message)
+            }
+            response => response.map(|_| true).map_err(Error::from),
         }
     }
 
