@@ -526,7 +526,9 @@ impl Engine {
         if self.log.hangs(core.now_ms(), self.raft_tick_ms) {
             core.order.note_hang(core.now_ms());
         }
-        if self.forwarding.tick(core, self.follower.last_part_ms(), fx) || answers_alone {
+        if self.forwarding.tick(core, self.follower.last_part_ms(), self.raft_tick_ms, fx)
+            || answers_alone
+        {
             self.start_waiting(fx);
         }
         self.garbage.tick();

@@ -41,9 +41,8 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
     engine.forwarding.receive_stop_notice(&engine.core, from, asker, fx);
 }
 
-/// The longest time that a request waits for a leader and its answer: as in etcd, five seconds and
-/// two election timeouts.
-const WAIT_MS: u64 = 7000;
+/// A request waits for a leader and its response for this time and two election timeouts, as in etcd.
+const WAIT_MS: u64 = 5000;
 
 /// The same for the digest that another member wants. To compute it takes long in a large store.
 const DIGEST_MS: u64 = 600_000;
@@ -395,8 +394,15 @@ impl Forwarding {
     /// Ends requests that have waited for too long, and asks again for a revision if the request
     /// for it may be lost. Returns true if the leader has refused requests: they must be started again.
     /// The time limit restarts at `last_part_ms`, when a large revision last made progress.
-    pub fn tick(&mut self, core: &mut Core, last_part_ms: u64, fx: &mut Effects) -> bool {
+    pub fn tick(
+        &mut self,
+        core: &mut Core,
+        last_part_ms: u64,
+        raft_tick_ms: u64,
+        fx: &mut Effects,
+    ) -> bool {
         let now_ms = core.now_ms();
+        let wait_ms = WAIT_MS + 2 * crate::lane::ELECTION_TICKS as u64 * raft_tick_ms;
         if core.order.hangs(now_ms) {
             let is_late = |id: &RequestId| {
                 let waiting = core.answers.as_follower.get(id);
@@ -410,7 +416,7 @@ impl Forwarding {
         self.digests.tick(now_ms, fx);
         // Those that have come later have higher numbers.
         let waiting = core.answers.as_follower.iter();
-        let old = waiting.take_while(|(_, it)| now_ms >= it.since_ms.max(last_part_ms) + WAIT_MS);
+        let old = waiting.take_while(|(_, it)| now_ms >= it.since_ms.max(last_part_ms) + wait_ms);
         let is_late = |(id, waiting): &(&RequestId, &FollowerRequest)| match waiting.stage {
             RequestStage::Runs => false,
             _ => !is_forwarded(**id) || now_ms >= waiting.since_ms + DIGEST_MS,
