@@ -369,7 +369,7 @@ fn a_proxied_call_does_not_run_as_the_user_of_the_follow_certificate() {
 #[ignore = "needs an etcd"]
 fn a_call_proxied_to_an_etcd_does_not_run_as_the_user_of_the_follow_certificate() {
     for enables_later in [false, true] {
-        let binary = common::etcd().expect("an etcd");
+        let binary = common::etcd();
         does_not_lend_its_certificate(Place { binary, ..Place::new() }, enables_later);
     }
 }
