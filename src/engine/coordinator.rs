@@ -294,6 +294,12 @@ impl Coordinator {
         }
     }
 
+    /// Continues an import that has a large revision.
+    pub(super) fn continue_import(&mut self, core: &mut Core, fx: &mut Effects) {
+        let progress = self.imports.proceed(core, fx);
+        self.check_ended(core, progress, fx);
+    }
+
     /// Whether the coordinator directs this operation. Others are transactions.
     pub(super) fn directs(&self, op: ClaimId) -> bool {
         self.moves.is_operation(op)

@@ -250,6 +250,27 @@ pub const MUTANTS: &[Mutant] = &[
                 history.events.clear();",
     },
     Mutant {
+        name: "a large revision finishes in the turn that applies its last part",
+        rule: "R11",
+        file: "src/engine/operations/claims.rs",
+        replace: "if logged.unapplied.is_some() {",
+        with: "if logged.unapplied.as_ref().is_some_and(|rest| !rest.is_empty()) {",
+    },
+    Mutant {
+        name: "a large revision counts without its last part",
+        rule: "R16",
+        file: "src/replay/mod.rs",
+        replace: "                    && writes.completes()\n",
+        with: "                    && writes.part.is_none_or(|part| part.first_sub == 0)\n",
+    },
+    Mutant {
+        name: "a follower applies a large revision before it is committed",
+        rule: "R16",
+        file: "src/replay/mod.rs",
+        replace: "cursor.completed == Some((cursor.term(), revision));",
+        with: "(true || cursor.completed.is_some());",
+    },
+    Mutant {
         name: "acknowledgements leave before events",
         rule: "R11",
         file: "src/engine/mod.rs",

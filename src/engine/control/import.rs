@@ -24,8 +24,9 @@ impl Imports {
     }
 
     /// Continues to apply a large revision.
-    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.0.iter_mut().for_each(|claims| claims.proceed(core, fx));
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
+        let applied = self.0.take_if(|claims| claims.proceed(core, fx));
+        if applied.is_some() { OperationProgress::Ended } else { OperationProgress::Waits }
     }
 
     /// A shard has installed its part.

@@ -57,8 +57,8 @@ struct LoggedRecords {
     revisions: (Revision, Revision),
     /// How many shards have not installed the records yet.
     installs: usize,
-    /// If a revision is large: the records that were not sent to the shards yet.
-    unapplied: VecDeque<LoggedChunk>,
+    /// Only if a revision is large: the records that were not sent to the shards yet.
+    unapplied: Option<VecDeque<LoggedChunk>>,
 }
 
 struct LoggedChunk {
@@ -133,22 +133,30 @@ impl Claims {
         let revisions = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
         core.waiting.push(revisions.0.prev(), Then::Apply);
         core.want_turn();
+        let unapplied = Some(unapplied);
         self.logged = Some(LoggedRecords { lane, revisions, installs: 0, unapplied });
     }
 
-    /// Sends the next part of a large revision to its shards, if they have applied the previous one.
-    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Some(logged) = self.logged.as_mut().filter(|logged| logged.installs == 0) else {
-            return;
+    /// Sends the next part of a large revision to its shards, if they have applied the previous one. Returns true when all
+    /// parts are applied: then the operation must end.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+        let Some(LoggedRecords { lane, revisions, installs: 0, unapplied: Some(unapplied) }) =
+            &mut self.logged
+        else {
+            return false;
         };
-        let (first, last) = logged.revisions;
-        if core.order.watermark() >= first.prev()
-            && core.lane(logged.lane).proposals.is_committed(last)
-            && let Some(next) = logged.unapplied.pop_front()
-        {
-            core.order.note_applying(last, core.now_ms());
-            self.send(core, vec![next.decode()], fx);
+        let (first, last) = *revisions;
+        if core.order.watermark() < first.prev() || !core.lane(*lane).proposals.is_committed(last) {
+            return false;
         }
+        let Some(next) = unapplied.pop_front() else {
+            // Not in the turn that applies the last part: W would rise before that turn's events are queued (R11).
+            core.lane(*lane).proposals.installed(first, last);
+            return true;
+        };
+        core.order.note_applying(last, core.now_ms());
+        self.send(core, vec![next.decode()], fx);
+        false
     }
 
     /// Sends the records that the operation has just logged to the shards.
@@ -161,7 +169,7 @@ impl Claims {
     ) {
         let at = |record: Option<&Installing>| record.expect("at least one record").at;
         let revisions = (at(records.first()), at(records.last()));
-        let unapplied = VecDeque::new();
+        let unapplied = None;
         self.logged = Some(LoggedRecords { lane: logged_by, revisions, installs: 0, unapplied });
         self.send(core, records, fx);
     }
@@ -190,14 +198,14 @@ impl Claims {
     }
 
     /// A shard has installed the records. Returns whether all shards have: then the operation must
-    /// end.
+    /// end. For a large revision, [`Claims::proceed`] tells that.
     pub fn installed(&mut self, core: &mut Core) -> bool {
         let logged = self.logged.as_mut().expect("records are logged before they are installed");
         logged.installs -= 1;
         if logged.installs > 0 {
             return false;
         }
-        if !logged.unapplied.is_empty() {
+        if logged.unapplied.is_some() {
             core.want_turn();
             return false;
         }

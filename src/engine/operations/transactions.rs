@@ -127,8 +127,11 @@ impl CrossShardTransactions {
             running.ask(core, running.asked, Claim::default(), fx);
             core.want_turn_if(!self.listing.is_empty());
         }
-        for op in &self.logged {
-            self.running.get_mut(op).expect("a running operation").claims.proceed(core, fx);
+        let is_applied = |op: &ClaimId| {
+            self.running.get_mut(op).expect("a running operation").claims.proceed(core, fx)
+        };
+        for op in self.logged.extract_if(.., is_applied).collect::<Vec<_>>() {
+            self.end(core, op, fx);
         }
     }
 
