@@ -30,6 +30,7 @@ use crate::engine::reports::leader::LeaderNotes;
 use crate::engine::transfer::director::LeaderTransfer;
 use crate::engine::transfer::silent_cores::SilentCores;
 use crate::engine::turn::Effects;
+use crate::engine::waiting::Then;
 use crate::keys::{CoreId, KeyRange, LaneId, Revision};
 use crate::mvcc::Replaced;
 use crate::order::Epochs;
@@ -67,6 +68,8 @@ pub(super) struct Coordinator {
     pub(super) epoch_end: EpochEnd,
     pub(super) replacement: LeaderReplacement,
     pub(super) leader_notes: LeaderNotes,
+    /// The large revision for which operations or a checkpoint wait.
+    awaited_large: Option<Revision>,
 }
 
 impl Coordinator {
@@ -93,6 +96,7 @@ impl Coordinator {
             epoch_end: EpochEnd::default(),
             replacement: LeaderReplacement::new(core),
             leader_notes: LeaderNotes::default(),
+            awaited_large: None,
         }
     }
 
@@ -115,6 +119,7 @@ impl Coordinator {
         self.imports = Imports::default();
         self.operations.leave();
         self.moves.leave();
+        self.awaited_large = None;
     }
 
     /// Whether nothing is left to do on a member that is stopping.
@@ -250,7 +255,7 @@ impl Coordinator {
             && !self.checkpoint.excludes_moves()
             && !self.operations.has_digest();
         let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
-        let is_costly = reads_above_watermark && core.order.is_applying(core.now_ms());
+        let is_costly = reads_above_watermark && self.await_large_revision(core);
         if self.moves.is_moving() || can_move || is_costly {
             return self.operations.waiting.push_back(operation);
         }
@@ -294,10 +299,24 @@ impl Coordinator {
         }
     }
 
-    /// Continues an import that has a large revision.
-    pub(super) fn continue_import(&mut self, core: &mut Core, fx: &mut Effects) {
+    /// Returns whether a large revision is partly applied, and then requests a turn for when W has reached it. Work that is
+    /// O(versions above W) should wait for that (R16).
+    fn await_large_revision(&mut self, core: &mut Core) -> bool {
+        let Some(at) = core.order.applying(core.now_ms()) else { return false };
+        if self.awaited_large.replace(at) != Some(at) {
+            core.waiting.push(at, Then::Turn);
+        }
+        true
+    }
+
+    /// Continues an import that has a large revision, and the operations that waited for one.
+    pub(super) fn continue_large_revisions(&mut self, core: &mut Core, fx: &mut Effects) {
         let progress = self.imports.proceed(core, fx);
         self.check_ended(core, progress, fx);
+        let is_over = |at: &mut Revision| core.order.applying(core.now_ms()) != Some(*at);
+        if self.awaited_large.take_if(is_over).is_some() {
+            self.begin_waiting_operations(core, fx);
+        }
     }
 
     /// Whether the coordinator directs this operation. Others are transactions.
@@ -380,7 +399,7 @@ impl Coordinator {
         fx: &mut Effects,
     ) {
         if self.checkpoint_awaits().is_none_or(|reach| reach > watermark)
-            || core.order.is_applying(core.now_ms())
+            || self.await_large_revision(core)
         {
             return;
         }
@@ -428,7 +447,6 @@ impl Coordinator {
             }
         }
         self.checkpoint.tick(core, fx);
-        self.begin_waiting_operations(core, fx);
         self.end_deadlock(core, fx);
     }
 

@@ -482,7 +482,7 @@ impl Engine {
         self.start_held_back(fx);
         self.transactions.proceed(&mut self.core, fx);
         if let Some(coordinator) = &mut self.coordinator {
-            coordinator.continue_import(&mut self.core, fx);
+            coordinator.continue_large_revisions(&mut self.core, fx);
             coordinator.end_leases(&mut self.core, fx);
             coordinator.leading.members.proceed(&mut self.core, fx);
             coordinator.checkpoint.begin_if_requested(&mut self.core, fx);

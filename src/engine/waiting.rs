@@ -26,8 +26,8 @@ pub(super) enum Then {
     Settled,
     /// On core 0: the control record with this number takes effect (R13).
     TakeEffect(u64),
-    /// A large revision can be applied in the next turn (R16).
-    Apply,
+    /// The core needs a turn: to apply a large revision, or for work that waited for one (R16).
+    Turn,
     /// On core 0: the epoch can begin, or the shards can be frozen for a checkpoint. [`Engine::flush`] does both, if
     /// nothing else is in the way.
     Proceed,
@@ -127,7 +127,7 @@ impl Engine {
                 Then::TakeEffect(number) => {
                     self.coordinate(|it, core| it.leading.records.release(core, number, fx));
                 }
-                Then::Apply => self.core.want_turn(),
+                Then::Turn => self.core.want_turn(),
                 Then::Proceed => {}
             }
         }

@@ -249,11 +249,11 @@ impl Order {
         self.applying.1.fetch_max(now_ms + APPLYING_MS, SeqCst);
     }
 
-    /// Whether a large revision is partly applied. Work that is O(versions above W) should wait until W has passed it.
+    /// The large revision that is partly applied, if there is one.
     #[must_use]
-    pub fn is_applying(&self, now_ms: u64) -> bool {
-        let (at, until_ms) = &self.applying;
-        now_ms < until_ms.load(SeqCst) && self.watermark().0 < at.load(SeqCst)
+    pub fn applying(&self, now_ms: u64) -> Option<Revision> {
+        let (at, until_ms) = (Revision(self.applying.0.load(SeqCst)), &self.applying.1);
+        (now_ms < until_ms.load(SeqCst) && self.watermark() < at).then_some(at)
     }
 
     /// How many bytes the store has in use.

@@ -131,7 +131,7 @@ impl Claims {
             return self.install(core, lane, records, fx);
         }
         let revisions = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
-        core.waiting.push(revisions.0.prev(), Then::Apply);
+        core.waiting.push(revisions.0.prev(), Then::Turn);
         core.want_turn();
         let unapplied = Some(unapplied);
         self.logged = Some(LoggedRecords { lane, revisions, installs: 0, unapplied });
