@@ -137,6 +137,18 @@ pub(super) fn peer_tls(config: &Config) -> Result<Tls, Failure> {
     Ok(tls)
 }
 
+/// Loads the certificates that the flags name, and writes nothing. It must precede the conversion of etcd's directory:
+/// otherwise a key that only etcd accepts would leave a directory on which neither server starts.
+pub(super) fn check_certificates(config: &Config) -> Result<(), Failure> {
+    if config.client_tls.pair.is_some() {
+        tls(config)?;
+    }
+    if config.peer_tls.pair.is_some() && config.listen_peer_urls.iter().any(Url::is_secure) {
+        Server::open(peer_tls(config)?)?;
+    }
+    Ok(())
+}
+
 fn failed(url: &Url, source: io::Error) -> Failure {
     let is_taken = source.kind() == io::ErrorKind::AddrInUse;
     let address = url.address().filter(|_| is_taken);

@@ -124,6 +124,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     // at once.
     let listeners = listen::listeners(&config)?;
     let issuer = Arc::new(login::issuer(&config)?);
+    listen::check_certificates(&config)?;
     convert(&config)?;
     following::copy(&config)?;
     let data_dir = DataDirectory::open(&config)?;

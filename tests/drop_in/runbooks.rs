@@ -205,6 +205,32 @@ fn the_binary_is_replaced_and_the_logged_commands_go_back() {
 }
 
 #[test]
+fn nothing_is_converted_if_a_certificate_is_rejected() {
+    let fixture =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/convert/fixtures/stopped-3.7.tar.gz");
+    for (side, prefix) in [("client", ""), ("peer", "peer-")] {
+        let place = Place::new();
+        let script = format!(
+            "mkdir -p data.etcd; tar xf '{fixture}' -C data.etcd; test -f data.etcd/member/snap/db
+            openssl req -x509 -newkey rsa:1024 -nodes -subj /CN=weak -keyout weak.key -out weak.crt"
+        );
+        shell(Subject::Cored, &place, &script);
+        let before = checksums(&place.data());
+        let port = if side == "client" { place.client } else { place.peer };
+        let mut command = place.command();
+        command.current_dir(place.directory.path());
+        command.arg(format!("--listen-{side}-urls=https://127.0.0.1:{port}"));
+        command.args([
+            format!("--{prefix}cert-file=weak.crt"),
+            format!("--{prefix}key-file=weak.key"),
+        ]);
+        let (status, said) = Process::spawn(&mut command).end();
+        assert!(!status.success() && said.contains("1024 bits"), "{said}");
+        assert_eq!(checksums(&place.data()), before, "{side}");
+    }
+}
+
+#[test]
 #[ignore = "needs an etcd"]
 fn the_printed_commands_move_a_directory_that_is_not_converted() {
     let mut server = member_with_backup(Subject::Etcd, true);
