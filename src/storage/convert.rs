@@ -169,9 +169,13 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
 fn way_back(config: &Config) -> String {
     let (member, wal) = (quoted(config.member_dir()), quoted(&config.wal_dir));
     let checkpoint = checkpoints::DIRECTORY;
+    // An earlier return to etcd has left its own directory.
+    let mut paths =
+        (1u64..).map(|number| config.data_dir.join(format!("{MEMBER_DIR}.cored.{number}")));
+    let aside = quoted(paths.find(|path| !path.exists()).expect("one is unused"));
     format!(
-        "mkdir {member}.cored && mv {member}/{IDENTITY} {member}/{checkpoint} {member}.cored && \
-         find {wal}/ -maxdepth 1 -name '*.wal' -exec mv {{}} {member}.cored ';' && \
+        "mkdir {aside} && mv {member}/{IDENTITY} {member}/{checkpoint} {aside} && \
+         find {wal}/ -maxdepth 1 -name '*.wal' -exec mv {{}} {aside} ';' && \
          mv {wal}/{ORIGINAL}/* {wal} && mv -f {member}/{SNAP}/{ORIGINAL}/* {member}/{SNAP} && \
          rmdir {wal}/{ORIGINAL} {member}/{SNAP}/{ORIGINAL}"
     )

@@ -125,6 +125,17 @@ fn a_restored_member_has_the_membership_of_its_restore_whatever_its_flags_are() 
 }
 
 #[test]
+fn the_way_back_works_after_a_second_conversion() {
+    let fixture = Fixture::new("stopped", "3.7");
+    let original = fixture.files();
+    for _ in 0..2 {
+        convert(&fixture.config).expect("etcd's directory");
+        fixture.go_back();
+        assert!(fixture.has(&original));
+    }
+}
+
+#[test]
 fn a_database_that_may_lack_data_is_left_alone() {
     for version in VERSIONS {
         Fixture::new("behind", version).assert_rejected(15, "may lack entry");
