@@ -12,6 +12,7 @@ use crate::config::tls::{Allowed, Tls};
 use crate::config::{Config, Url};
 use crate::front::{Listener, Offer, Security};
 use crate::peer;
+use crate::storage::data_dir::DataDirectory;
 use crate::tls::{self, Server};
 
 /// The backlog of the standard library. [`Listener`] enlarges it for clients.
@@ -53,12 +54,16 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
 }
 
 /// Listens for other members. `tls` is for `https://` URLs. If the port of the default URL is in
-/// use, or a URL is a Unix socket, a single member starts without it.
+/// use, a single member starts without it. Unix sockets are skipped, unless a member of a cluster has no other URL.
 pub(super) fn listen_for_members(
     config: &Config,
     tls: &Tls,
-    is_alone: bool,
+    data_dir: &DataDirectory,
 ) -> Result<Vec<peer::Listener>, Failure> {
+    let is_alone = data_dir.was_created_single();
+    // After `--force-new-cluster`, the list has only this member.
+    let may_skip = data_dir.identity().configuration.members.len() <= 1
+        || !config.listen_peer_urls.iter().all(Url::is_local);
     let listen = |url: &Url| {
         let socket = match url.address() {
             Some(address) => bind(address, config.reuse_port),
@@ -69,7 +74,7 @@ pub(super) fn listen_for_members(
         Ok(peer::Listener { socket, tls })
     };
     let (skipped, urls): (Vec<_>, Vec<_>) =
-        config.listen_peer_urls.iter().partition(|url| is_alone && url.is_local());
+        config.listen_peer_urls.iter().partition(|url| may_skip && url.is_local());
     for url in skipped {
         tracing::warn!(%url, "not listening on this peer URL: members can only connect over TCP");
     }

@@ -130,8 +130,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let data_dir = DataDirectory::open(&config)?;
     let tls = listen::tls(&config)?;
     let peer_tls = Arc::new(listen::peer_tls(&config)?);
-    let peer_listeners =
-        listen::listen_for_members(&config, &peer_tls, data_dir.was_created_single())?;
+    let peer_listeners = listen::listen_for_members(&config, &peer_tls, &data_dir)?;
     let wal_bytes = config.checkpoint_wal_bytes;
     let (reserve, reserve_thread) =
         DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);

@@ -205,6 +205,18 @@ fn the_binary_is_replaced_and_the_logged_commands_go_back() {
 }
 
 #[test]
+fn a_unix_peer_url_does_not_prevent_a_start() {
+    let mut server = member_with_backup(Subject::Cored, false);
+    let socket =
+        format!("--listen-peer-urls=unix://{}/peer", server.place.directory.path().display());
+    for flag in ["--force-new-cluster=true", "--force-new-cluster=false"] {
+        server.stop();
+        server.start_again_with(|command| _ = command.args([socket.as_str(), flag]));
+        assert_eq!(server.get("key").as_deref(), LATER);
+    }
+}
+
+#[test]
 fn nothing_is_converted_if_a_certificate_is_rejected() {
     let fixture =
         concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/convert/fixtures/stopped-3.7.tar.gz");
