@@ -38,7 +38,7 @@ fn wrong(path: &Path, why: impl ToString) -> Error {
 /// Reads a certificate, the intermediate certificates after it, and its key.
 pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
     let Pair { cert_file, key_file } = pair;
-    let chain = certificates(cert_file)?;
+    let chain = certificates(cert_file, &read(cert_file)?)?;
     let public = Certificate::parse(&chain[0]).and_then(|leaf| leaf.key());
     let public = public.map_err(|error| wrong(cert_file, format!("x509: {error}")))?;
     let key = private_key(key_file, provider)?;
@@ -68,8 +68,8 @@ fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn Signing
         .map_err(|error| wrong(path, format!("tls: failed to parse private key: {error}")))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let found: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
+fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
         .map_err(|error| wrong(path, error))?;
     match found.is_empty() {
@@ -83,7 +83,11 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     let mut roots = Roots::default();
     match path {
         Some(path) => {
-            for certificate in certificates(path)? {
+            // etcd ignores the labels in this file. OpenSSL writes these two.
+            let pem = String::from_utf8_lossy(&read(path)?)
+                .replace(" TRUSTED CERTIFICATE-----", " CERTIFICATE-----")
+                .replace(" X509 CERTIFICATE-----", " CERTIFICATE-----");
+            for certificate in certificates(path, pem.as_bytes())? {
                 roots.add(certificate).map_err(|error| wrong(path, format!("x509: {error}")))?;
             }
         }

@@ -61,6 +61,7 @@ const CORPUS: &[(&str, Valid, &str)] = &[
     ("untidy-chain", Both, "intermediate $CA; intermediate $CA; leaf $HOST; issue other self $CA; cat 1.crt other.crt ../common/root.crt 2.crt 1.crt > leaf.chain"),
     ("missing-intermediate", Neither, "intermediate $CA; leaf $HOST; : > leaf.chain"),
     ("trusted-intermediate", Both, "issue top self $CA; issue middle top $CA; trust middle; issue leaf middle $HOST"),
+    ("trusted-label", Both, "issue top self $CA; openssl x509 -in top.crt -trustout >> ../trusted.crt; issue leaf top $HOST"),
     ("pinned", Both, "issue top self $CA; issue leaf top $HOST; trust leaf"),
     ("pinned-self-signed", Both, "issue leaf self $HOST; trust leaf"),
     ("pinned-expired", Neither, "SIGN='-days -1' issue leaf self $HOST; trust leaf"),
