@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cored_wal::disk::is_full;
 use cored_wal::{Disk, Log, Options, segment};
@@ -193,9 +193,12 @@ impl ReserveThread {
             state.make();
         }
         let mind = move || {
+            // A deadline, because a growing store can wake this thread more often than that.
+            let mut look_at = None;
             loop {
                 let next = if state.short.load(SeqCst) {
-                    full.recv_timeout(LOOK)
+                    let look_at = look_at.get_or_insert_with(|| Instant::now() + LOOK);
+                    full.recv_timeout(look_at.saturating_duration_since(Instant::now()))
                 } else {
                     full.recv().map_err(|_| RecvTimeoutError::Disconnected)
                 };
@@ -203,7 +206,10 @@ impl ReserveThread {
                     Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.give_back()),
                     Ok(()) if state.grown.swap(false, SeqCst) => state.resize(),
                     Ok(()) => {}
-                    Err(RecvTimeoutError::Timeout) => state.look(),
+                    Err(RecvTimeoutError::Timeout) => {
+                        state.look();
+                        look_at = None;
+                    }
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
                 ring();
