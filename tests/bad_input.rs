@@ -344,7 +344,9 @@ fn rapid_reset() {
 /// Opens more streams than a connection allows, and leaves them open.
 #[test]
 fn streams_without_end() {
-    let mut attack = Attack::new();
+    let server =
+        common::Server::start_with(|command| _ = command.arg("--max-concurrent-streams=10000"));
+    let mut attack = Attack::on(server);
     grpc::runtime().block_on(async {
         let mut send = grpc::connect(attack.server.place.client).await.expect("a connection");
         let mut open = Vec::new();
