@@ -447,6 +447,9 @@ impl Coordinator {
             }
         }
         self.checkpoint.tick(core, fx);
+        if core.order.applying(core.now_ms()).is_some() {
+            self.moves.restart_timer(core.now_ms());
+        }
         self.end_deadlock(core, fx);
     }
 

@@ -71,6 +71,13 @@ impl RangeMoves {
         unmapped.and_then(|current| current.began_ms).is_some_and(|at| now_ms > at + QUORUM_MS)
     }
 
+    /// The current move waits for something else than a quorum.
+    pub fn restart_timer(&mut self, now_ms: u64) {
+        if let Some(MoveProgress { began_ms: Some(began_ms), .. }) = &mut self.current {
+            *began_ms = now_ms;
+        }
+    }
+
     /// Whether `op` is the current move.
     pub fn is_operation(&self, op: ClaimId) -> bool {
         self.current.as_ref().is_some_and(|current| current.range_move.op == op)
