@@ -24,7 +24,7 @@ pub enum Message {
 
 pub(super) fn receive(engine: &mut Engine, message: Message) {
     match message {
-        Message::Events(events) => engine.watches.hub.matched(events),
+        Message::Events(events) => engine.watches.matched(&engine.core, events),
         Message::Unregister { watcher } => {
             let lanes = engine.core.lanes.iter_mut();
             lanes.for_each(|state| state.shard.registry().remove(watcher));
@@ -53,6 +53,14 @@ fn hub_now(core: &Core, watermark: Revision) -> Now {
 impl Watches {
     pub(super) fn new(hub: Hub) -> Watches {
         Watches { hub, early: Vec::new() }
+    }
+
+    /// Passes events of shards to the hub.
+    fn matched(&mut self, core: &Core, events: Vec<Matched>) {
+        let large = events.iter().filter(|matched| matched.event.is_placeholder());
+        let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
+        pins.for_each(|pin| self.hub.pin(pin));
+        self.hub.matched(events);
     }
 
     /// The lowest watermark at which the hub has something to send; see [`Hub::awaits`].
@@ -175,15 +183,16 @@ impl Watches {
     ) {
         for action in actions {
             match action {
-                Action::Register { watcher, range, from, prev_kv } => {
-                    let result = reads.begin_register(core, watcher, &range, (from, prev_kv), fx);
+                Action::Register { watcher, range, from, prev_kv, pin } => {
+                    let result =
+                        reads.begin_register(core, watcher, &range, (from, prev_kv, pin), fx);
                     self.read_done(core, reads, result, fx);
                 }
                 Action::Unregister { watcher } => {
                     core.send_to_all(|| Message::Unregister { watcher }, fx);
                 }
-                Action::History { watcher, range, from, prev_kv, max_bytes } => {
-                    let what = (from, prev_kv, max_bytes);
+                Action::History { watcher, range, from, prev_kv, max_bytes, pin } => {
+                    let what = (from, prev_kv, max_bytes, pin);
                     let result = reads.begin_history(core, watcher, &range, what, fx);
                     self.read_done(core, reads, result, fx);
                 }
@@ -212,7 +221,7 @@ impl Watches {
                 continue;
             }
             if to == core.id {
-                self.hub.matched(events);
+                self.matched(core, events);
             } else {
                 core.post(to, Message::Events(events), fx);
             }

@@ -9,6 +9,7 @@
 
 mod assembly;
 mod catch_up;
+mod pins;
 mod release;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,6 +28,7 @@ use crate::auth::Principal;
 use crate::keys::{CoreId, KeyRange, Revision};
 use crate::mvcc::Position;
 use assembly::Assembly;
+use pins::{HistoryPins, Pin};
 
 /// The watch id in responses that are for no watcher, or for all watchers of a stream.
 const NOBODY: i64 = -1;
@@ -99,6 +101,8 @@ pub enum Action {
         from: Revision,
         /// Whether the events need a `prev_kv`.
         prev_kv: bool,
+        /// The history from this revision on may be read even if it is compacted.
+        pin: Option<Pin>,
     },
     /// Remove `watcher` from all shards.
     Unregister {
@@ -118,6 +122,8 @@ pub enum Action {
         prev_kv: bool,
         /// About how many bytes.
         max_bytes: usize,
+        /// As for [`Action::Register`].
+        pin: Option<Pin>,
     },
     /// Send an encoded `WatchResponse`. When it is sent, [`WatchInput::Sent`] must report its length.
     Send {
@@ -164,6 +170,7 @@ pub struct Hub {
     assembly: Option<Assembly>,
     /// Numbers of watchers in phase `Queued` that have reached a large revision while another one was being read.
     awaiting_assembly: VecDeque<u64>,
+    pins: HistoryPins,
     /// Numbers of watchers in phase `Compacted`.
     awaiting_compaction: Vec<u64>,
     /// Numbers of watchers in phase `Ahead`, each after the watermark that it awaits.
@@ -198,6 +205,7 @@ impl Hub {
             pending: BTreeMap::new(),
             reads: BTreeSet::new(),
             assembly: None,
+            pins: HistoryPins::default(),
             awaiting_assembly: VecDeque::new(),
             awaiting_compaction: Vec::new(),
             awaiting_watermark: Vec::new(),
@@ -212,6 +220,12 @@ impl Hub {
     /// Sets the Raft term for the headers of responses.
     pub fn set_term(&mut self, term: u64) {
         self.term = term;
+    }
+
+    /// Keeps the history from `pin` on readable for the live watchers of the large revision after it, whose placeholder
+    /// must be added, too.
+    pub fn pin(&mut self, pin: Pin) {
+        self.pins.add(pin);
     }
 
     /// Handles what happens on a client's stream.
@@ -435,6 +449,7 @@ impl Hub {
     fn forget(&mut self, index: usize, out: &mut Vec<Action>) {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
+        self.pins.release(index);
         // If it is registering, `registered` unregisters it: some shards may not have added it yet.
         if matches!(watcher.phase, Phase::Live) {
             out.push(Action::Unregister { watcher: self.name(number) });

@@ -25,6 +25,7 @@ use cored_proto::etcdserverpb as pb;
 use crate::engine::{Effects, Engine};
 use crate::keys::{CoreId, KeyRange, LaneId, Revision};
 use crate::mvcc::Position;
+use crate::order::Pin;
 use crate::request::ReadLimits;
 use crate::shard::{HistoryReply, Rows, TooLong};
 use crate::watch::WatcherId;
@@ -91,6 +92,8 @@ pub enum ShardRead {
         previous: bool,
         /// About how many bytes to return.
         max_bytes: usize,
+        /// The history from this revision on is kept, even if it is compacted.
+        pin: Option<Pin>,
     },
     /// Registers a watcher: from now on the shard sends it all events. The answer has the existing
     /// events from revision `from` on.
@@ -101,6 +104,8 @@ pub enum ShardRead {
         from: Revision,
         /// Whether events contain the previous version of their key.
         previous: bool,
+        /// As for [`ShardRead::History`].
+        pin: Option<Pin>,
     },
 }
 

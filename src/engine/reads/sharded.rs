@@ -15,6 +15,7 @@ use crate::engine::requests::shard::{pin_long_range, read_revision};
 use crate::engine::{Core, Effects, Origin};
 use crate::keys::{KeyRange, Revision};
 use crate::mvcc::Position;
+use crate::order::Pin;
 use crate::request::{Answer, Error, ReadLimits, Reply, RequestId, StatusReply};
 use crate::txn::Refusal;
 use crate::watch::WatcherId;
@@ -83,12 +84,12 @@ impl ShardedReads {
         core: &mut Core,
         watcher: WatcherId,
         range: &KeyRange,
-        (from, previous, max_bytes): (Position, bool, usize),
+        (from, previous, max_bytes, pin): (Position, bool, usize, Option<Pin>),
         fx: &mut Effects,
     ) -> WatcherResult {
         let through = core.turn_watermark();
         let max_bytes = max_bytes / core.control.map.pieces(range).len().max(1);
-        let read = ShardRead::History { from, through, previous, max_bytes };
+        let read = ShardRead::History { from, through, previous, max_bytes, pin };
         self.begin(core, ReadPurpose::History { watcher }, range, read, fx)
     }
 
@@ -98,10 +99,10 @@ impl ShardedReads {
         core: &mut Core,
         watcher: WatcherId,
         range: &KeyRange,
-        (from, previous): (Revision, bool),
+        (from, previous, pin): (Revision, bool, Option<Pin>),
         fx: &mut Effects,
     ) -> WatcherResult {
-        let read = ShardRead::Register { watcher, from, previous };
+        let read = ShardRead::Register { watcher, from, previous, pin };
         self.begin(core, ReadPurpose::Register { watcher }, range, read, fx)
     }
 

@@ -13,6 +13,7 @@ use crate::engine::lanes::state::Waiting;
 use crate::engine::reads::{self, PartRead, ShardRead, ShardReadReply};
 use crate::engine::{Core, Effects, Origin};
 use crate::keys::{CoreId, KeyRange, LaneId, Revision};
+use crate::order::Pin;
 use crate::request::{
     Answer, Error, LongRange, RangeReply, ReadLimits, Reply, Request, RequestId, Slice,
 };
@@ -220,6 +221,9 @@ impl ShardRequests {
         read: ShardRead,
     ) -> ShardReadReply {
         let compacted = core.control.compacted;
+        let is_gone = |from: Revision, pin: &Option<Pin>| {
+            from < compacted && pin.as_ref().is_none_or(|pin| from < **pin)
+        };
         let shard = &mut core.lanes[index].shard;
         match read {
             ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
@@ -228,20 +232,20 @@ impl ShardRequests {
                 self.spend_range(&rows);
                 ShardReadReply::Rows(rows)
             }
-            ShardRead::History { from, .. } if from.0 < compacted => {
+            ShardRead::History { from, pin, .. } if is_gone(from.0, &pin) => {
                 ShardReadReply::Compacted(compacted)
             }
-            ShardRead::History { from, through, previous, max_bytes } => {
+            ShardRead::History { from, through, previous, max_bytes, .. } => {
                 let history = shard.history(range, from, through, previous, max_bytes);
                 // A read that stops early has used up a turn, even if it has only skipped versions.
                 let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
                 self.spend(keys.max(history.events.len()), 0);
                 ShardReadReply::History(history)
             }
-            ShardRead::Register { from, .. } if from < compacted => {
+            ShardRead::Register { from, pin, .. } if is_gone(from, &pin) => {
                 ShardReadReply::Compacted(compacted)
             }
-            ShardRead::Register { watcher, from, previous } => {
+            ShardRead::Register { watcher, from, previous, .. } => {
                 let (from, through) = ((from, 0), shard.highest());
                 let history = shard.history(range, from, through, previous, REGISTER_BYTES_MAX);
                 if history.next.0 <= through {

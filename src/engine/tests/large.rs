@@ -135,3 +135,37 @@ fn watchers_get_a_large_deletion_in_one_response_or_in_consecutive_fragments() {
         );
     }
 }
+
+#[test]
+fn a_compaction_right_after_a_large_deletion_does_not_cancel_a_live_watcher() {
+    // The watcher needs many turns to read these events.
+    for mut node in filled(KEYS, &"v".repeat(64 << 10)) {
+        let pb::RangeRequest { key, range_end, .. } = everything();
+        watch(
+            &mut node,
+            0,
+            pb::WatchCreateRequest { key, range_end, prev_kv: true, ..<_>::default() },
+        );
+        let ask = |node: &mut Node, request| {
+            let id = node.send(0, request);
+            while !node.answers.contains_key(&id) {
+                [0, 1].into_iter().for_each(|core| node.turn_of_disk(core));
+            }
+            node.answers.remove(&id).unwrap().expect("accepted").revision.0
+        };
+        let put = || Request::Put(pb::PutRequest { key: "z".into(), ..Default::default() });
+        ask(&mut node, Request::DeleteRange(delete_all()));
+        ask(&mut node, put());
+        let revision = ask(&mut node, put());
+        assert_eq!(node.watch.len(), 1, "only the response to the creation so far");
+        ask(&mut node, Request::Compact { revision, physical: true });
+        node.settle();
+        node.turn(1, vec![Input::Watch(StreamId(0), WatchInput::Sent { bytes: usize::MAX })]);
+        node.settle();
+        assert!(node.watch.iter().all(|(_, response)| !response.canceled));
+        let events: usize = node.watch.iter().map(|(_, response)| response.events.len()).sum();
+        assert_eq!(events, KEYS + 2);
+        node.tick(100);
+        assert_eq!(versions(&node), 1, "the history is no longer pinned");
+    }
+}

@@ -60,6 +60,7 @@ impl Hub {
         else {
             unreachable!("a watcher that leaves this phase gets a new number")
         };
+        self.pins.release(index);
         let w = self.w;
         let (mut due, later): (Vec<Event>, Vec<Event>) =
             held.into_iter().chain(events).partition(|event| event.revision <= w);
@@ -172,6 +173,7 @@ impl Hub {
             range: entry.range.clone(),
             from: entry.next,
             prev_kv: entry.wants.previous,
+            pin: self.pins.of(index),
         });
     }
 
@@ -186,6 +188,7 @@ impl Hub {
         held.push(event.clone());
         if *held_bytes > HELD_BYTES_MAX || is_incomplete {
             // The watcher gets a new number, so the answer to the registration will unregister the old one.
+            self.pins.acquire(index);
             self.queue(index, out);
         }
     }
@@ -214,7 +217,7 @@ impl Hub {
     fn start_read(&mut self, index: usize, out: &mut Vec<Action>) {
         let entry = self.watchers.at(index);
         let stream = self.streams.get_mut(&entry.stream).expect("a watcher's stream is open");
-        if entry.next < self.compacted {
+        if entry.next < self.compacted && self.pins.of(index).is_none_or(|pin| entry.next < *pin) {
             return self.cancel_compacted(index, out);
         }
         if stream.waiting_bytes > self.config.waiting_bytes_max {
@@ -237,6 +240,7 @@ impl Hub {
             from: (*next, sub),
             prev_kv: wants.previous,
             max_bytes: self.config.history_bytes,
+            pin: self.pins.of(index),
         }
     }
 
@@ -257,6 +261,7 @@ impl Hub {
     pub(super) fn read_again(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
         out.push(Action::Unregister { watcher: self.name(self.watchers.number(index)) });
         self.watchers.at(index).next = next;
+        self.pins.acquire(index);
         self.queue(index, out);
     }
 
@@ -266,6 +271,7 @@ impl Hub {
         self.watchers.renumber(index);
         let entry = self.watchers.at(index);
         entry.phase = Phase::Ended;
+        self.pins.release(index);
         // As long as the stream has this watcher, a progress request cannot be answered.
         self.asking.remove(&entry.stream);
         let compact_revision = self.compacted.0;

@@ -53,10 +53,12 @@ impl Hub {
     /// Sends all events up to `now.watermark`, which must have been added before, and progress notifications.
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
         self.w = self.w.max(now.watermark);
+        self.pins.expire(now.now_ms);
         self.note_compaction(now.compacted, out);
         self.continue_reached(out);
         if self.pending.first_key_value().is_some_and(|(at, _)| at.0 <= self.w) {
             self.release(out);
+            self.pins.retain(|revision| revision > self.w);
         }
         self.start_reads(out);
         while let Some(&(due_ms, stream)) = self.progress_due.first()
@@ -81,6 +83,7 @@ impl Hub {
     /// Removes events above `w`: they are void, because their epoch has ended (R6).
     pub fn drop_above(&mut self, w: Revision) {
         self.pending.split_off(&(w.next(), 0));
+        self.pins.retain(|revision| revision <= w);
         // The shards have removed theirs, too. So these watchers can register.
         self.awaiting_watermark.iter_mut().for_each(|(next, _)| *next = w);
     }

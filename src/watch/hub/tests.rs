@@ -153,7 +153,7 @@ fn a_watcher_is_created_hears_of_changes_and_is_canceled() {
     let created =
         pb::WatchResponse { header: header(5), created: true, ..pb::WatchResponse::default() };
     assert_eq!(bench.response(), created);
-    let Action::Register { watcher, range, from, prev_kv } = bench.action() else {
+    let Action::Register { watcher, range, from, prev_kv, .. } = bench.action() else {
         panic!("it registers")
     };
     assert_eq!((range, from, prev_kv), (KeyRange::single(b"a"), Revision(6), false));

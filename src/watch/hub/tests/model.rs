@@ -385,10 +385,10 @@ impl World {
                         shard.inbox.push_back(ToShard::Unregister(watcher));
                     }
                 }
-                Action::Register { watcher, range, from, prev_kv } => {
+                Action::Register { watcher, range, from, prev_kv, .. } => {
                     self.ask(watcher, range, from, prev_kv, How::Register(watcher));
                 }
-                Action::History { watcher, range, from: (from, _), prev_kv, max_bytes } => {
+                Action::History { watcher, range, from: (from, _), prev_kv, max_bytes, .. } => {
                     assert!(self.history_bytes.contains(&max_bytes));
                     let how = How::History { through: w, max_bytes };
                     self.ask(watcher, range, from, prev_kv, how);
