@@ -179,6 +179,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "core.order.install(core.id, self.merge.at())",
     },
     Mutant {
+        name: "a follower applies a large revision before it is committed",
+        rule: "R16",
+        file: "src/replay/mod.rs",
+        replace: "cursor.completed == Some((cursor.term(), revision));",
+        with: "(true || cursor.completed.is_some());",
+    },
+    Mutant {
         name: "other members are answered before the records are durable",
         rule: "R12",
         file: "src/engine/lanes/log_writer.rs",

@@ -264,13 +264,6 @@ pub const MUTANTS: &[Mutant] = &[
         with: "                    && writes.part.is_none_or(|part| part.first_sub == 0)\n",
     },
     Mutant {
-        name: "a follower applies a large revision before it is committed",
-        rule: "R16",
-        file: "src/replay/mod.rs",
-        replace: "cursor.completed == Some((cursor.term(), revision));",
-        with: "(true || cursor.completed.is_some());",
-    },
-    Mutant {
         name: "acknowledgements leave before events",
         rule: "R11",
         file: "src/engine/mod.rs",
