@@ -10,6 +10,10 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::Event;
 use crate::keys::Revision;
+use crate::sizes::MESSAGE_BYTES_MAX;
+
+/// The buffer of a [`LargeResponse`] grows by copying up to about this size.
+const COPIED_BYTES_MAX: usize = 8 << 20;
 
 /// Tags of `WatchResponse`: header (1) length-delimited, watch_id (2) and fragment (7) varints.
 const HEADER_TAG: u8 = 1 << 3 | 2;
@@ -193,12 +197,26 @@ impl LargeResponse {
         if self.last.is_empty() {
             self.head.begin(self.id, &mut self.last);
         }
-        let fits = self.last.len() + more <= crate::sizes::MESSAGE_BYTES_MAX;
+        let fits = self.last.len() + more <= MESSAGE_BYTES_MAX;
         if fits {
+            self.reserve(more);
             event.put_field(&mut self.last, self.previous);
             self.events += 1;
         }
         fits
+    }
+
+    /// Growing a buffer copies it in one turn, which took half a second for 128 MiB. So a large message gets the address
+    /// space for the largest one, if the system allows that. Only the pages that are written use memory.
+    fn reserve(&mut self, more: usize) {
+        let (len, mut largest) = (self.last.len() + more, Vec::new());
+        if len > self.last.capacity().max(COPIED_BYTES_MAX)
+            && self.fragment_bytes.is_none()
+            && largest.try_reserve_exact(MESSAGE_BYTES_MAX).is_ok()
+        {
+            largest.extend_from_slice(&self.last);
+            self.last = Bytes::from(largest).into();
+        }
     }
 
     /// The messages in their order; none if there is no event.
