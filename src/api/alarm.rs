@@ -1,4 +1,4 @@
-//! Alarms that members raise and end by themselves.
+//! Lets a member raise and clear its own alarms.
 
 use cored_proto::etcdserverpb as pb;
 use pb::AlarmType;
@@ -8,10 +8,8 @@ use super::request_queue::RequestQueue;
 use crate::auth::Permit;
 use crate::request::{Error, Request};
 
-/// Asks the leader to raise or to end an alarm for a member.
-///
-/// # Errors
-/// There is no leader, or this member stops.
+/// Asks the leader to raise or clear an alarm for a member. Fails if there is no leader or this
+/// member is shutting down.
 pub async fn change(
     queue: &RequestQueue,
     member_id: u64,
@@ -21,7 +19,7 @@ pub async fn change(
     let change = pb::AlarmRequest { action: action as i32, member_id, alarm: alarm as i32 };
     loop {
         match queue.ask(Permit::MEMBER, Request::Alarm(change)).await {
-            // It may have been changed or not. To change it again does no harm.
+            // The outcome is unknown, but the request is idempotent, so retry.
             Err(Error::LeaderChanged) => {}
             answer => return answer.map(drop),
         }

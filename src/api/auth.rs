@@ -1,4 +1,5 @@
-//! The Auth service: logins, users and roles. The rules for changing them are in [`crate::auth`].
+//! The Auth service: authentication, users and roles. The rules for changing them are in
+//! [`crate::auth`].
 
 use std::net::SocketAddr;
 
@@ -56,8 +57,8 @@ impl Api {
                 let command = self.command(method, &who, caller.client, request).await?;
                 let by = who.principal()?.cloned();
                 let header = self.done(Permit::MEMBER, Request::Auth { by, command }).await?;
-                // The leader has changed users or roles. Wait until this member knows the change, too, because it
-                // checks the next call of this client. If that fails, the change is still valid.
+                // Wait until this member has applied the change too, since it will authorize the
+                // client's next call. The change stands even if the wait fails.
                 drop(self.current().await);
                 // The responses of all these methods have the same encoding.
                 Ok(encode(&pb::AuthEnableResponse { header: Some(header) }))
@@ -65,7 +66,7 @@ impl Api {
         }
     }
 
-    /// Returns a token to a client that sends the password of a user.
+    /// Verifies a user's password and issues a token.
     async fn authenticate(
         &self,
         client: Option<SocketAddr>,
@@ -90,9 +91,9 @@ impl Api {
         loop {
             let passwords = &self.settings.passwords;
             if !passwords.matches(&name, client, password.clone(), hash).await? {
-                // An unknown name is not logged: it could be a password in the wrong field.
+                // Don't log unknown names: they could be passwords typed into the wrong field.
                 let user = self.queue.auth().user(&name).map(|_| name.as_str());
-                tracing::warn!(user, "refused a login with a wrong name or password");
+                tracing::warn!(user, "authentication failed: wrong user name or password");
                 return Err(Status::AUTH_FAILED);
             }
             let revision = self.current().await?;
@@ -109,7 +110,7 @@ impl Api {
         }
     }
 
-    /// Translates a request that changes users or roles.
+    /// Converts a request that modifies users or roles into a command.
     async fn command(
         &self,
         method: &Method,
@@ -179,7 +180,8 @@ impl Api {
         })
     }
 
-    /// Hashes a new password. Checks first that the caller is an administrator, because hashing is expensive.
+    /// Hashes a new password. Hashing is expensive, so this first checks that the caller is an
+    /// administrator.
     async fn hash_for(
         &self,
         who: &Who,
@@ -191,7 +193,7 @@ impl Api {
         self.settings.passwords.hash(user, client, password).await
     }
 
-    /// Returns the roles of a user. Allowed for administrators and for the user itself.
+    /// Returns a user's roles. Only administrators and the user themselves may call this.
     async fn user_get(
         &self,
         who: &Who,
@@ -202,12 +204,12 @@ impl Api {
         let auth = self.queue.auth();
         let own = principal.map_or("", |principal| &*principal.user);
         auth.check_admin(principal)
-            .or_else(|no| if request.name == own { Ok(()) } else { Err(no) })?;
+            .or_else(|denied| if request.name == own { Ok(()) } else { Err(denied) })?;
         let user = auth.user(&request.name).ok_or(Refusal::UserNotFound)?;
         Ok(pb::AuthUserGetResponse { header, roles: user.record().roles.clone() })
     }
 
-    /// Returns the permissions of a role. Allowed for administrators and for users that have the role.
+    /// Returns a role's permissions. Only administrators and holders of the role may call this.
     async fn role_get(
         &self,
         who: &Who,
@@ -218,7 +220,7 @@ impl Api {
         let auth = self.queue.auth();
         let user = principal.and_then(|principal| auth.user(&principal.user));
         let is_own = user.is_some_and(|user| user.has_role(&request.role));
-        auth.check_admin(principal).or_else(|no| if is_own { Ok(()) } else { Err(no) })?;
+        auth.check_admin(principal).or_else(|denied| if is_own { Ok(()) } else { Err(denied) })?;
         let role = auth.role(&request.role).ok_or(Refusal::RoleNotFound)?;
         let perm = if request.role == ROOT {
             let (perm_type, range_end) = (Type::Readwrite as i32, Bytes::from_static(b"\0"));
@@ -229,7 +231,7 @@ impl Api {
         Ok(pb::AuthRoleGetResponse { header, perm })
     }
 
-    /// Lists names. Allowed for administrators only.
+    /// Lists user or role names. Only administrators may call this.
     async fn listed(
         &self,
         who: &Who,
@@ -242,7 +244,7 @@ impl Api {
     }
 }
 
-/// Converts a name to text. All names were text in the requests that created them.
+/// The conversion is lossless in practice: every name was a string in the request that created it.
 fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

@@ -1,6 +1,6 @@
-//! `Maintenance.Snapshot`: streams a backup in the same way as etcd, so that `etcdctl snapshot save` works: blobs of
-//! at most 32 KiB, each with the number of remaining bytes, and at the end the SHA-256 of all blobs. [`Source`]
-//! provides the bytes.
+//! `Maintenance.Snapshot`: streams a backup the way etcd does, so that `etcdctl snapshot save`
+//! works. Each blob holds at most 32 KiB and the number of remaining bytes. A final blob holds the
+//! SHA-256 of the others. The bytes come from a [`Source`].
 
 use std::io;
 use std::pin::Pin;
@@ -15,48 +15,45 @@ use super::{Api, Caller, ETCD_CLUSTER_VERSION, encode};
 use crate::auth::{Permit, Store};
 use crate::request::Request;
 
-/// Largest size of a blob. In etcd only the last one may be smaller, here any.
+/// Maximum blob size. In etcd only the last blob may be smaller; here any may.
 const BLOB_BYTES: usize = 32 << 10;
 
-/// The length of a backup is a multiple of this, with zeros at its end if necessary. `etcdctl` and `etcdutl` expect a
-/// checksum at the end of a file if its length is such a multiple plus 32.
+/// Backups are zero-padded to a multiple of this size. `etcdctl` and `etcdutl` look for a trailing
+/// checksum only if the file size is such a multiple plus 32.
 pub const LENGTH_BYTES: u64 = 512;
 
-/// A boxed future, for the methods of traits.
+/// A boxed future, for trait methods.
 pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// The format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// A bbolt file with etcd's buckets.
     Etcd,
-    /// The checkpoint as it is stored. It is faster to send and to restore, but only cored reads it.
+    /// The checkpoint's on-disk format. Faster to send and restore, but only cored can read it.
     Native,
 }
 
-/// Provides backups: from the newest checkpoint of the member, or from memory in tests.
+/// Provides backups from the member's latest checkpoint, or from memory in tests.
 pub trait Source {
-    /// Opens the newest backup. It can be read to its end, even if a newer checkpoint replaces it meanwhile.
+    /// Opens the latest backup. It stays readable even if a newer checkpoint replaces it.
     ///
-    /// # Errors
-    /// There is no backup, or too many are being read.
+    /// Fails if there is no backup, or too many are open.
     fn open(&self, format: Format) -> Later<'_, io::Result<Box<dyn Backup>>>;
 }
 
-/// A backup that is being read.
+/// An open backup.
 pub trait Backup {
-    /// The length of the backup: a multiple of [`LENGTH_BYTES`], not 0. It does not change.
+    /// A constant, nonzero multiple of [`LENGTH_BYTES`].
     fn len_bytes(&self) -> u64;
 
-    /// Returns the next bytes, at most one block of a checkpoint. Empty only at the end.
+    /// Returns the next chunk, at most one checkpoint block. Empty only at EOF.
     ///
-    /// # Errors
-    /// Files cannot be read, or are damaged. Then the client gets no checksum.
+    /// Fails if the files are unreadable or corrupt, in which case the client gets no checksum.
     fn read(&mut self) -> Later<'_, io::Result<Bytes>>;
 }
 
 impl Api {
-    /// Makes a checkpoint and streams it, as fast as the client receives it.
+    /// Takes a checkpoint and streams it at the client's pace.
     pub(super) async fn snapshot(
         &self,
         caller: &Caller,
@@ -68,7 +65,8 @@ impl Api {
         self.queue.ask_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
         let mut backup = source.open(format).await.map_err(failed)?;
-        // With it, the connection is closed when the client receives nothing for some minutes. Opening may take longer.
+        // This reservation closes the connection if the client stalls for minutes. Take it only
+        // now, because opening the backup can take longer than that.
         let held = caller.memory.hold(1, 0).await?.sends_backup();
         let mut left_bytes = backup.len_bytes();
         let mut sha = Sha256::new();
@@ -93,16 +91,16 @@ impl Api {
     }
 }
 
-/// Sends a blob, and waits until another one can be queued. Returns whether the client is still connected.
+/// Sends a blob and waits for room in the queue. Returns false if the client has disconnected.
 async fn send(responses: &Responses, remaining_bytes: u64, blob: Bytes) -> bool {
     let version = ETCD_CLUSTER_VERSION.to_owned();
-    // As in etcd, without a header.
+    // etcd sends no header either.
     let response = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
     responses.push(encode(&response));
     responses.ready().await
 }
 
-/// Converts an error of the operating system. As in etcd, the client gets its text.
+/// Passes the I/O error's text to the client, as etcd does.
 fn failed(error: io::Error) -> Status {
     Status { code: Code::Unknown, message: error.to_string().into() }
 }

@@ -1,5 +1,5 @@
-//! Checks of requests that do not depend on the state of the store. The order is etcd's, so that a request with two
-//! mistakes gets the same error. The engine does all checks that depend on state.
+//! Stateless request validation. Checks run in etcd's order, so that a request with two mistakes
+//! gets the same error. Checks that depend on state are left to the engine.
 
 use cored_proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
@@ -9,33 +9,27 @@ use super::status::Status;
 use super::wire;
 use crate::txn;
 
-/// Longest time to live of a lease, in seconds.
 pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 
-/// etcd limits the size of the log entry, which for a request near the limit is this many bytes longer than the
-/// request.
+/// etcd applies its size limit to the log entry, which is this much larger than a request near the
+/// limit.
 const ENVELOPE_BYTES: usize = 17;
 
-/// Levels of nested transactions, with the outermost one. Each takes two levels of nested messages, of which prost
-/// decodes 100. The answers, which members send to each other, have one more than the requests.
+/// Maximum transaction nesting depth, including the outermost level. Each level nests two messages,
+/// and prost's recursion limit is 100. Responses, which members exchange, nest one deeper than
+/// requests.
 const TXN_LEVELS_MAX: usize = 49;
 
-/// How many operations are decoded, even if `--max-txn-ops` allows fewer. So the first error is the same as in etcd.
+/// Up to this many operations are decoded even if `--max-txn-ops` is lower, so that the first error
+/// reported matches etcd's.
 const ENTRIES_MAX: usize = 1 << 16;
 
-/// Checks the encoded size of a write against `--max-request-bytes`. Reads have no such limit, because they are not
-/// logged.
-///
-/// # Errors
-/// [`Status::REQUEST_TOO_LARGE`].
+/// Checks a write's encoded size against `--max-request-bytes`. Reads are exempt because they are
+/// not logged.
 pub fn size(len_bytes: usize, max_request_bytes: usize) -> Result<(), Status> {
     refuse_if(len_bytes + ENVELOPE_BYTES > max_request_bytes, Status::REQUEST_TOO_LARGE)
 }
 
-/// Checks a range.
-///
-/// # Errors
-/// [`Status::EMPTY_KEY`], [`Status::INVALID_SORT_OPTION`].
 pub fn range(request: &pb::RangeRequest) -> Result<(), Status> {
     refuse_if(request.key.is_empty(), Status::EMPTY_KEY)?;
     let known = SortOrder::try_from(request.sort_order).is_ok()
@@ -43,14 +37,11 @@ pub fn range(request: &pb::RangeRequest) -> Result<(), Status> {
     refuse_if(!known, Status::INVALID_SORT_OPTION)
 }
 
-/// Checks a streamed range, which is always in the order of the keys.
-///
-/// # Errors
-/// As [`range`]; [`Status::STREAM_SORTED`], [`Status::STREAM_FILTERED`].
+/// Like [`range`], but also rejects sorting and revision filters: a stream is always in key order.
 pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Status> {
     range(request)?;
-    // As in etcd, a sort target without an order is accepted. Then an answer in one piece is sorted, and a longer one
-    // has the order of the keys.
+    // Like etcd, accept a sort target without an order. A single-chunk response is then sorted,
+    // while a larger one is in key order.
     let in_order = match request.sort_order() {
         SortOrder::None => true,
         SortOrder::Ascend => request.sort_target() == SortTarget::Key,
@@ -60,42 +51,31 @@ pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Status> {
     refuse_if(txn::is_filtered(request), Status::STREAM_FILTERED)
 }
 
-/// Checks a put.
-///
-/// # Errors
-/// [`Status::EMPTY_KEY`], [`Status::VALUE_PROVIDED`], [`Status::LEASE_PROVIDED`].
 pub fn put(request: &pb::PutRequest) -> Result<(), Status> {
     refuse_if(request.key.is_empty(), Status::EMPTY_KEY)?;
     refuse_if(request.ignore_value && !request.value.is_empty(), Status::VALUE_PROVIDED)?;
     refuse_if(request.ignore_lease && request.lease != 0, Status::LEASE_PROVIDED)
 }
 
-/// Checks a deletion.
-///
-/// # Errors
-/// [`Status::EMPTY_KEY`].
 pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Status> {
     refuse_if(request.key.is_empty(), Status::EMPTY_KEY)
 }
 
-/// Refuses an encoded transaction that has very many operations, at all levels together. Two bytes of it can need a hundred
-/// and more when they are decoded.
-///
-/// # Errors
-/// [`Status::TOO_MANY_OPS`].
+/// Rejects a transaction with a huge total number of operations before it is decoded. Two encoded
+/// bytes can expand to a hundred or more in memory.
 pub fn encoded_txn(request: &[u8], max_txn_ops: usize) -> Result<(), Status> {
-    let most = ENTRIES_MAX.max(3 * max_txn_ops);
-    refuse_if(entries(request, 2 * TXN_LEVELS_MAX, most) > most, Status::TOO_MANY_OPS)
+    let limit = ENTRIES_MAX.max(3 * max_txn_ops);
+    refuse_if(entries(request, 2 * TXN_LEVELS_MAX, limit) > limit, Status::TOO_MANY_OPS)
 }
 
-/// At least as many as the operations of an encoded transaction. Stops when there are more than `most`. Below it, operations
-/// and transactions alternate, `levels` of them.
-fn entries(mut message: &[u8], levels: usize, most: usize) -> usize {
+/// Returns an upper bound on the operations in an encoded transaction, stopping once it exceeds
+/// `limit`. Recurses at most `levels` deep; operations and transactions alternate.
+fn entries(mut message: &[u8], levels: usize, limit: usize) -> usize {
     let is_txn = levels.is_multiple_of(2);
     let mut count = 0;
-    while !message.is_empty() && count <= most {
+    while !message.is_empty() && count <= limit {
         let Some((number, field)) = wire::next(&mut message) else {
-            // Nobody sends other fields, but they are skipped when the transaction is decoded.
+            // No real client sends such fields, but the decoder skips them, so assume the worst.
             return count + message.len() / 2;
         };
         count += usize::from(is_txn);
@@ -103,17 +83,14 @@ fn entries(mut message: &[u8], levels: usize, most: usize) -> usize {
             && levels > 0
             && (number == 4 || is_txn && number > 1)
         {
-            count += entries(inner, levels - 1, most.saturating_sub(count));
+            count += entries(inner, levels - 1, limit.saturating_sub(count));
         }
     }
     count
 }
 
-/// Checks a transaction: the number of operations and levels, each operation, and then whether a key is written twice.
-///
-/// # Errors
-/// [`Status::TOO_MANY_OPS`], those of the operations, [`Status::KEY_NOT_FOUND`] for an empty operation,
-/// [`Status::DUPLICATE_KEY`].
+/// Validates a transaction: first its size and depth, then each operation, then duplicate keys. An
+/// empty operation yields [`Status::KEY_NOT_FOUND`].
 pub fn txn(request: &pb::TxnRequest, max_txn_ops: usize) -> Result<(), Status> {
     operations(request, max_txn_ops, TXN_LEVELS_MAX)?;
     refuse_if(txn::has_duplicates(request), Status::DUPLICATE_KEY)
@@ -121,7 +98,7 @@ pub fn txn(request: &pb::TxnRequest, max_txn_ops: usize) -> Result<(), Status> {
 
 fn operations(request: &pb::TxnRequest, max_txn_ops: usize, levels: usize) -> Result<(), Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
-    // A nested transaction may have as many operations as its parent leaves.
+    // A nested transaction gets whatever its parent leaves of the operation limit.
     let left = max_txn_ops.checked_sub(longest);
     let Some((left, levels)) = left.zip(levels.checked_sub(1)) else {
         return Err(Status::TOO_MANY_OPS);
@@ -141,13 +118,10 @@ fn operations(request: &pb::TxnRequest, max_txn_ops: usize, levels: usize) -> Re
     Ok(())
 }
 
-/// The time to live of a new lease: the requested one, but at least `min_ttl_s`.
-///
-/// # Errors
-/// [`Status::LEASE_TTL_TOO_LARGE`].
-pub fn lease_ttl_s(asked_s: i64, min_ttl_s: i64) -> Result<i64, Status> {
-    refuse_if(asked_s > LEASE_TTL_MAX_S, Status::LEASE_TTL_TOO_LARGE)?;
-    Ok(asked_s.max(min_ttl_s))
+/// Returns a new lease's TTL: the requested one, raised to `min_ttl_s` if necessary.
+pub fn lease_ttl_s(requested_s: i64, min_ttl_s: i64) -> Result<i64, Status> {
+    refuse_if(requested_s > LEASE_TTL_MAX_S, Status::LEASE_TTL_TOO_LARGE)?;
+    Ok(requested_s.max(min_ttl_s))
 }
 
 fn refuse_if(wrong: bool, status: Status) -> Result<(), Status> {

@@ -1,4 +1,4 @@
-//! The Cluster service: lists and changes the members.
+//! The Cluster service: lists members and changes the membership.
 
 use std::time::SystemTime;
 
@@ -59,7 +59,7 @@ impl Api {
         }
     }
 
-    /// Checks that the caller may change the member `id`, and that it exists.
+    /// Checks that the caller may modify member `id`, and that the member exists.
     async fn check_member(&self, caller: &Caller, id: u64) -> Result<(), Status> {
         self.permit(&self.identify(caller), Store::check_admin)?;
         let (_, StatusReply { members, .. }) = self.ask_status().await?;
@@ -67,8 +67,7 @@ impl Api {
         if is_known { Ok(()) } else { Err(MemberError::NotFound.into()) }
     }
 
-    /// Changes the members. The member list does not belong to the key space, so the header has no
-    /// revision.
+    /// Changes the membership. It is not part of the key space, so the header has no revision.
     async fn change_members(
         &self,
         caller: &Caller,
@@ -80,7 +79,7 @@ impl Api {
         let removes_this = matches!(change, MemberChange::Remove(id) if id == own_id);
         let request = Request::Members(change);
         let answer = match self.queue.ask(permit, request.clone()).await {
-            // This member leads, so it transfers its leadership first.
+            // This member is the leader and is transferring leadership before its removal.
             Err(Error::NoLeader) if removes_this => {
                 self.wait_for_leader(|leader| leader != own_id).await?;
                 self.queue.ask(permit, request).await?
@@ -88,7 +87,7 @@ impl Api {
             answer => answer?,
         };
         let Answer { reply: Reply::Members(members), .. } = answer else {
-            unreachable!("a change of the members is answered with them")
+            unreachable!("expected Reply::Members")
         };
         Ok((Some(self.queue.header(0)), members))
     }
@@ -102,13 +101,12 @@ impl Api {
             self.current().await?;
         }
         let permitted = self.permit(&self.identify(caller), Store::check_known);
-        let there = ("etcdserverpb.Cluster", "MemberList");
-        self.or_permitted_there(caller, there, permitted, false).await?;
+        let source_method = ("etcdserverpb.Cluster", "MemberList");
+        self.or_permitted_there(caller, source_method, permitted, false).await?;
         let (_, StatusReply { mut members, .. }) = self.ask_status().await?;
         let own_id = self.queue.identity().member_id;
         if let Some(own) = members.iter_mut().find(|member| member.id == own_id) {
-            // After a restart, the other members may not know the new client URLs of this member
-            // yet.
+            // After a restart, the membership may not have this member's new client URLs yet.
             own.client_ur_ls.clone_from(&self.settings.client_urls);
         }
         let header = Some(self.queue.header(0));
@@ -116,7 +114,7 @@ impl Api {
     }
 }
 
-/// Peer URLs as the list of members has them: sorted, each in its usual form.
+/// Sorts and normalizes peer URLs, which is how the membership stores them.
 fn peer_urls(texts: &[String]) -> Result<Vec<String>, Status> {
     let urls = Url::parse_all(texts).filter(|urls| !urls.is_empty());
     let urls = urls.ok_or(Status::MEMBER_BAD_URLS)?;

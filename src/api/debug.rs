@@ -1,6 +1,11 @@
-//! The pages `/debug/hot` and `/debug/slow`: which keys have the most requests, and which requests were the slowest, as
-//! JSON. And `/debug/pprof/profile`: a CPU profile; `/debug/follow` and `/debug/take-over`: see [`Command`]. Keys and addresses are private, so with authentication these pages
-//! need a user with the role root.
+//! The `/debug` endpoints.
+//!
+//! - `/debug/hot`: the most requested keys, as JSON.
+//! - `/debug/slow`: the slowest requests, as JSON.
+//! - `/debug/pprof/profile`: a CPU profile.
+//! - `/debug/follow` and `/debug/take-over`: see [`Command`].
+//!
+//! Keys and addresses are sensitive, so these require the root role if auth is enabled.
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant, SystemTime};
@@ -17,12 +22,12 @@ use crate::follow::Command;
 use crate::metrics::hot::{self, Rate};
 use crate::metrics::slow::{self, SlowRequest};
 
-/// The time of a profile in seconds, if the request names none, and the longest one.
+/// Default and maximum profile duration.
 const PROFILE_S: u64 = 30;
 const PROFILE_MAX_S: u64 = 300;
 
 impl Api {
-    /// Returns the page with this name; `None` if there is none.
+    /// Serves `/debug/<name>`. Returns `None` if there is no such endpoint.
     pub(super) async fn debug_page(
         &self,
         name: &str,
@@ -49,14 +54,14 @@ impl Api {
         Some(Page { status, content_type: JSON, body: body.to_string().into() })
     }
 
-    /// Whether the caller has the role root. Unlike in the JSON gateway, a certificate identifies it, too: root may have no
-    /// password.
+    /// Checks that the caller has the root role. Unlike the JSON gateway, this accepts client
+    /// certificates, because root may have no password.
     async fn check_operator(&self, caller: &Caller) -> Result<(), Status> {
         let who = self.identify(&Caller { json: false, ..caller.clone() });
         self.check_root_there(caller, self.permit(&who, Store::check_admin)).await
     }
 
-    /// With `prefix`, the lists have only keys that begin so.
+    /// The `prefix` parameter restricts the report to keys with that prefix.
     fn hot_page(&self, query: &str) -> Value {
         let cores = self.settings.cores.iter().map(|core| &core.hot);
         let prefix = decoded(query, "prefix").next().unwrap_or_default();
@@ -70,8 +75,8 @@ impl Api {
         })
     }
 
-    /// With `since` and `until`, in seconds before now, the list has only requests that were running in this time. With
-    /// `limit`, it has only so many of the slowest ones.
+    /// `since` and `until` (in seconds ago) select requests that were running in that window.
+    /// `limit` keeps only the slowest.
     fn slow_page(&self, query: &str) -> Value {
         let cores = self.settings.cores.iter().map(|core| &core.slow);
         let mut found = slow::report(cores, self.queue.now_ms() / slow::INTERVAL_MS);
@@ -95,7 +100,7 @@ impl Api {
     }
 }
 
-/// The command of the pages `follow` and `take-over`. The front accepts the latter only as a POST.
+/// Parses a `follow` or `take-over` request. The frontend accepts the latter only as a POST.
 fn follow_command(name: &str, query: &str) -> Option<Command> {
     let has = |name| values(query, name).next().is_some();
     match name {
@@ -107,7 +112,7 @@ fn follow_command(name: &str, query: &str) -> Option<Command> {
     }
 }
 
-/// As in Go, `seconds` is the time of the profile. With `debug`, it is a text.
+/// As in Go, `seconds` sets the duration and `debug` selects the text format.
 async fn profile_page(take: fn(Duration, ProfileForm) -> Profiled, query: &str) -> Page {
     let seconds = values(query, "seconds").next().and_then(|text| text.parse().ok());
     let seconds = seconds.filter(|seconds| *seconds > 0).unwrap_or(PROFILE_S).min(PROFILE_MAX_S);
@@ -179,7 +184,7 @@ fn request(request: &SlowRequest) -> Value {
     fields
 }
 
-/// With two digits after the point.
+/// Rounds to two decimal places.
 fn rounded(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }

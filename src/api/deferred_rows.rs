@@ -1,7 +1,8 @@
-//! Writes whose responses have too many rows for the engine, which builds a response in memory and in one turn.
+//! Handles writes whose response has too many rows for the engine, which builds responses in memory
+//! within one turn.
 //!
-//! The engine rejects such a request and changes nothing. It is then sent again without asking for the rows. When it has
-//! revision R, the rows are read from the history while the client receives them:
+//! The engine rejects such a request without side effects. We resend it without asking for the
+//! rows. Once it has committed at revision R, the rows are streamed to the client from the history:
 //!
 //! ```text
 //! prev_kv                                          at R − 1, without the keys that earlier operations have deleted
@@ -9,7 +10,8 @@
 //! a range that no later operation overlaps         at R
 //! ```
 //!
-//! Any other operation sees a state within R, which cannot be read later. The engine still returns its rows.
+//! Any other operation sees an intermediate state within R that cannot be read later, so the engine
+//! still returns its rows.
 
 use std::sync::Arc;
 
@@ -32,19 +34,19 @@ use crate::keys::{KeyRange, Revision};
 use crate::order::Pin;
 use crate::request::{LongRange, Request};
 
-/// Adds the deferred rows to the response of a write.
+/// Adds the deferred rows to a write's response.
 struct Completion<'a> {
     api: &'a Api,
-    /// The revisions before and after the write. They are equal if it has changed nothing.
+    /// The revisions before and after the write. Equal if it changed nothing.
     before: Pin,
     after: Pin,
-    /// The keys that the operations so far have written.
+    /// Keys written by the operations processed so far.
     written: KeySet,
     held: Held,
 }
 
 impl Api {
-    /// Deletes a range with `prev_kv`, which was checked.
+    /// Runs an already validated `DeleteRange` with `prev_kv`.
     pub(super) async fn delete_range_deferred(
         &self,
         who: &Who,
@@ -61,7 +63,7 @@ impl Api {
         parts.respond(&self.queue, completion.held).await
     }
 
-    /// Runs a transaction that was checked.
+    /// Runs an already validated transaction.
     pub(super) async fn txn_deferred(
         &self,
         who: &Who,
@@ -93,8 +95,9 @@ impl Api {
     }
 }
 
-/// Changes the operations of a branch so that they return no rows that can be read later. It is not known yet which nested
-/// branches run, so all count. `pin` keeps an old revision readable, and returns false if it is compacted.
+/// Rewrites a branch's operations to omit the rows that can be read later. We don't know yet which
+/// nested branches will run, so assume all do. `pin` pins an old revision, or returns false if it
+/// is compacted.
 fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> bool) {
     let mut operations = Vec::new();
     flatten(branch, &mut operations);
@@ -127,7 +130,7 @@ fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> boo
                 delete.prev_kv &= put_keys.overlaps(&keys);
                 written.add(keys);
             }
-            Op::RequestTxn(_) => unreachable!("it was flattened"),
+            Op::RequestTxn(_) => unreachable!("nested txns were flattened"),
         }
     }
 }
@@ -148,7 +151,7 @@ fn keys_of(operation: &Op) -> KeyRange {
         Op::RequestRange(range) => KeyRange::from_request(&range.key, &range.range_end),
         Op::RequestPut(put) => KeyRange::single(&put.key),
         Op::RequestDeleteRange(delete) => KeyRange::from_request(&delete.key, &delete.range_end),
-        Op::RequestTxn(_) => unreachable!("its operations have keys"),
+        Op::RequestTxn(_) => unreachable!("a txn has no key range of its own"),
     }
 }
 
@@ -162,7 +165,7 @@ fn has_written(response: &pb::TxnResponse) -> bool {
 }
 
 impl Completion<'_> {
-    /// For a write with this response header. The history must be pinned since before the write.
+    /// `header` is the write's response header. The history must have been pinned before the write.
     fn new(
         api: &Api,
         header: Option<pb::ResponseHeader>,
@@ -179,44 +182,44 @@ impl Completion<'_> {
         api.settings.pins.pin(at).expect("this or an older revision is pinned")
     }
 
-    /// The response to `asked`. The engine has returned `response` for `sent`.
+    /// Builds the response to `original` from the engine's `response` to `sent`.
     async fn txn(
         &mut self,
-        asked: &pb::TxnRequest,
+        original: &pb::TxnRequest,
         sent: &pb::TxnRequest,
         mut response: pb::TxnResponse,
     ) -> Result<Parts, Status> {
         let responses = std::mem::take(&mut response.responses);
         let mut parts = Parts::of(encode(&response));
         let operations = match response.succeeded {
-            true => asked.success.iter().zip(&sent.success),
-            false => asked.failure.iter().zip(&sent.failure),
+            true => original.success.iter().zip(&sent.success),
+            false => original.failure.iter().zip(&sent.failure),
         };
-        for ((asked, sent), response) in operations.zip(responses) {
-            let (Some(asked), Some(sent), Some(response)) =
-                (&asked.request, &sent.request, response.response)
+        for ((original, sent), response) in operations.zip(responses) {
+            let (Some(original), Some(sent), Some(response)) =
+                (&original.request, &sent.request, response.response)
             else {
                 unreachable!("an empty operation is rejected")
             };
-            let (variant, response) = Box::pin(self.operation(asked, sent, response)).await?;
+            let (variant, response) = Box::pin(self.operation(original, sent, response)).await?;
             parts.add_operation(variant, response);
         }
         Ok(parts)
     }
 
-    /// As [`Completion::txn`], for one operation. Also returns its key in `ResponseOp`.
+    /// Like [`Completion::txn`], for one operation. Also returns its field key in `ResponseOp`.
     async fn operation(
         &mut self,
-        asked: &Op,
+        original: &Op,
         sent: &Op,
         response: OpResponse,
     ) -> Result<(u8, Parts), Status> {
-        let (variant, rows_key, head) = match (asked, sent, response) {
-            (Op::RequestTxn(asked), Op::RequestTxn(sent), OpResponse::ResponseTxn(response)) => {
-                return Ok((RESPONSE_TXN, self.txn(asked, sent, response).await?));
+        let (variant, rows_key, head) = match (original, sent, response) {
+            (Op::RequestTxn(original), Op::RequestTxn(sent), OpResponse::ResponseTxn(response)) => {
+                return Ok((RESPONSE_TXN, self.txn(original, sent, response).await?));
             }
             (Op::RequestRange(range), _, OpResponse::ResponseRange(response)) => {
-                let parts = match asked == sent {
+                let parts = match original == sent {
                     true => Parts::of(encode(&response)),
                     false => self.range(range, &response).await?,
                 };
@@ -224,10 +227,10 @@ impl Completion<'_> {
             }
             (.., OpResponse::ResponsePut(put)) => (RESPONSE_PUT, KVS, encode(&put)),
             (.., OpResponse::ResponseDeleteRange(it)) => (RESPONSE_DELETE, PREV_KVS, encode(&it)),
-            _ => unreachable!("each operation has its kind of response"),
+            _ => unreachable!("response type does not match the operation"),
         };
-        let keys = keys_of(asked);
-        let parts = match asked == sent {
+        let keys = keys_of(original);
+        let parts = match original == sent {
             true => Parts::of(head),
             false => self.with_previous(head, rows_key, &keys).await?,
         };
@@ -251,7 +254,8 @@ impl Completion<'_> {
         Parts::range(&self.api.queue, counted.header, rows, &mut self.held).await
     }
 
-    /// `head`, followed by the previous versions of `keys` as fields with `rows_key`.
+    /// Returns `head` followed by the previous versions of `keys`, encoded with field key
+    /// `rows_key`.
     async fn with_previous(
         &mut self,
         head: Bytes,

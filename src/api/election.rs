@@ -1,5 +1,5 @@
-//! The Election service. It uses a queue of keys like the lock service (see `key_queue`): the first key belongs to the
-//! leader, and its value is what the leader proclaims.
+//! The Election service. Like the Lock service, it is built on a `key_queue`. The oldest key
+//! belongs to the leader and holds the proclaimed value.
 
 use bytes::Bytes;
 use cored_proto::Method;
@@ -72,14 +72,14 @@ impl Api {
         let rev = found.map_or(header.revision, |kv| kv.create_revision);
         let leader = electionpb::LeaderKey { name, key, rev, lease: lease.0 };
 
-        // If the call fails or is cancelled before the election, the candidate resigns.
+        // Resign if the call fails or is cancelled before the candidate is elected.
         let on_disconnect = SendOnDrop::new(&self.queue, Request::Txn(resignation(&leader)));
         if found.is_some_and(|kv| kv.value != value) {
             self.proclaim(caller, Some(leader.clone()), value).await?;
         }
         let elected = self.wait_until_first(caller, &keys, &leader.key, Revision(rev)).await?;
         on_disconnect.cancel();
-        // In etcd, a candidate whose lease has ended is elected, too, beside the next one.
+        // etcd would elect a candidate whose lease has expired, alongside the next one.
         elected.ok_or(Status::ELECTION_NOT_LEADER)?;
         Ok(electionpb::CampaignResponse { header: Some(header), leader: Some(leader) })
     }
@@ -119,13 +119,13 @@ impl Api {
         leader: Option<electionpb::LeaderKey>,
     ) -> Result<pb::ResponseHeader, Status> {
         let leader = leader.ok_or(Status::ELECTION_LEADER_MISSING)?;
-        // It is no error to resign if the leadership was lost already.
+        // Resigning is not an error if leadership was already lost.
         let response = self.checked_txn(caller, resignation(&leader)).await?;
         Ok(response.header.unwrap_or_default())
     }
 
-    /// Sends the value of the current leader and all later values, in order. A leader that leads only for a short
-    /// time may be missed.
+    /// Streams the current leader's value and all later values, in order. May miss a short-lived
+    /// leader.
     pub(super) async fn observe(
         &self,
         caller: &Caller,
@@ -137,7 +137,7 @@ impl Api {
         let may_read =
             |auth: &Store, by: Option<&Principal>| auth.check(by, Access::Read, &key, &range_end);
         if self.permit(&self.identify(caller), may_read).is_err() {
-            // As in etcd, the stream ends without a reason.
+            // Like etcd, close the stream without an error.
             return Ok(());
         }
         loop {
@@ -146,7 +146,7 @@ impl Api {
                 Some(kv) => (revision, kv),
                 None => match self.first_put(caller, &keys, revision).await? {
                     Some(kv) => (Revision(kv.mod_revision), kv),
-                    // The history was compacted before it could be read, so read again.
+                    // The history was compacted before we could read it. Start over.
                     None => continue,
                 },
             };
@@ -170,7 +170,7 @@ impl Api {
         }
     }
 
-    /// Waits for the first candidate. `None` if the history was compacted.
+    /// Waits for the first candidate. Returns `None` if the history was compacted.
     async fn first_put(
         &self,
         caller: &Caller,
@@ -189,7 +189,7 @@ impl Api {
     }
 }
 
-/// Sends a response. Returns whether the client is still connected.
+/// Sends a response. Returns false if the client has disconnected.
 async fn tell(
     caller: &Caller,
     responses: &Responses,
@@ -199,7 +199,7 @@ async fn tell(
     let (header, kv) = (Some(header), Some(kv));
     let response = encode(&electionpb::LeaderResponse { header, kv });
     let bytes = response.len();
-    // A short one needs no memory of its own.
+    // Small responses need no memory reservation.
     if cost::written(bytes) == 0 {
         responses.push(response);
     } else {

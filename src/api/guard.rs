@@ -1,8 +1,8 @@
-//! Identifies the user of a call, and checks its permissions. The rules are in [`crate::auth`]. The order of errors
-//! is etcd's.
+//! Identifies a call's user and checks their permissions, reporting errors in etcd's order. The
+//! rules are in [`crate::auth`].
 //!
-//! A check is valid for one auth revision. The request carries it as a [`Permit`], and the engine refuses the
-//! request if users or roles have changed before it is evaluated.
+//! A check is valid for one auth revision, which the request carries as a [`Permit`]. The engine
+//! rejects the request if users or roles change before it is evaluated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,24 +16,23 @@ use crate::keys::LeaseId;
 use crate::request::Request;
 use crate::txn::Footprint;
 
-/// How long a request waits for its token to arrive from another member. That usually takes a millisecond. All invalid
-/// tokens are refused after this time.
-const LOGIN_WITHIN: Duration = Duration::from_millis(200);
+/// How long a request waits for its token to arrive from the member that issued it, which usually
+/// takes a millisecond. Invalid tokens are rejected only after this timeout.
+const TOKEN_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The caller, as its token or certificate identifies it.
+/// The caller's identity, from its token or certificate.
 #[derive(Clone, Debug)]
 pub(super) enum Who {
-    /// There is neither token nor certificate, or authentication is disabled.
+    /// No token or certificate was given, or authentication is disabled.
     Nobody,
     /// The token is unknown, expired or forged.
     Invalid,
-    /// A user, which may have been deleted since the login.
+    /// The user may have been deleted since authenticating.
     User(Principal),
 }
 
 impl Who {
-    /// # Errors
-    /// [`Status::INVALID_AUTH_TOKEN`], which is reported before all other errors about permissions.
+    /// Fails with [`Status::INVALID_AUTH_TOKEN`], which takes precedence over permission errors.
     pub(super) fn principal(&self) -> Result<Option<&Principal>, Status> {
         match self {
             Who::Nobody => Ok(None),
@@ -42,7 +41,6 @@ impl Who {
         }
     }
 
-    /// The name of the user.
     pub(super) fn user(&self) -> Option<&Arc<str>> {
         match self {
             Who::Nobody | Who::Invalid => None,
@@ -52,9 +50,9 @@ impl Who {
 }
 
 impl Api {
-    /// Identifies the caller. The common name of a certificate is used only without a token, and never for calls
-    /// through the JSON gateway: in etcd that would be the gateway's own certificate (CVE-2018-16886,
-    /// CVE-2020-15136).
+    /// Identifies the caller. A certificate's common name is used only if there is no token, and
+    /// never in the JSON gateway, where in etcd it would be the gateway's own certificate
+    /// (CVE-2018-16886, CVE-2020-15136).
     pub(super) fn identify(&self, caller: &Caller) -> Who {
         let auth = self.queue.auth();
         if !auth.is_enabled() {
@@ -72,8 +70,8 @@ impl Api {
         }
     }
 
-    /// As [`Api::identify`], for the first use of the token in a call. If the token is unknown, another member may have
-    /// issued it a moment ago. Then this waits until it arrives.
+    /// Like [`Api::identify`], for a call's first use of its token. An unknown token may have just
+    /// been issued by another member, so this waits for it to arrive.
     pub(super) async fn identify_first(&self, caller: &Caller) -> Who {
         match self.identify(caller) {
             Who::Invalid if !self.queue.is_alone() => Box::pin(self.identify_later(caller)).await,
@@ -84,14 +82,14 @@ impl Api {
     async fn identify_later(&self, caller: &Caller) -> Who {
         let token = caller.token.as_deref().unwrap_or_default();
         let Some(arrival) = self.tokens.issuer().arrival(token) else { return Who::Invalid };
-        let late = async {
-            (self.settings.sleep)(LOGIN_WITHIN).await;
+        let timeout = async {
+            (self.settings.sleep)(TOKEN_ARRIVAL_TIMEOUT).await;
             false
         };
-        let has_arrived = future::or(arrival, late).await;
+        let has_arrived = future::or(arrival, timeout).await;
         match self.identify(caller) {
             Who::Invalid if has_arrived => {
-                // The token belongs to a user that this member does not know yet.
+                // This member does not know the token's user yet.
                 drop(self.current().await);
                 self.identify(caller)
             }
@@ -99,10 +97,7 @@ impl Api {
         }
     }
 
-    /// Runs `check` against the users and roles that this core knows.
-    ///
-    /// # Errors
-    /// [`Status::INVALID_AUTH_TOKEN`], and those of `check`.
+    /// Validates the token, then runs `check` against this core's view of users and roles.
     pub(super) fn permit(
         &self,
         who: &Who,
@@ -114,8 +109,8 @@ impl Api {
         Ok(auth.permit())
     }
 
-    /// As [`Api::permit`], but a refusal counts only if this member knows the newest users and roles. Another member may
-    /// have confirmed a change a moment ago.
+    /// Like [`Api::permit`], but catches up with the latest users and roles before denying access.
+    /// Another member may have just acknowledged a change.
     pub(super) async fn permit_newest(
         &self,
         who: &Who,
@@ -140,7 +135,7 @@ impl Api {
         let auth = self.queue.auth();
         match who {
             _ if auth.permit() == known => Err(refused),
-            // As if the user was identified now.
+            // Treat the user as if identified at the current auth revision.
             Who::User(Principal { user, revision }) if auth.honours(user, *revision) => {
                 let (user, revision) = (Arc::clone(user), auth.revision());
                 self.permit(&Who::User(Principal { user, revision }), check)
@@ -149,8 +144,8 @@ impl Api {
         }
     }
 
-    /// Checks a put, a deletion or a transaction, and the keys that its leases hold. If an alarm would refuse the
-    /// request as well, the alarm is reported.
+    /// Authorizes a put, delete or transaction, including the keys attached to its leases. If an
+    /// alarm would also reject the request, the alarm takes precedence.
     pub(super) async fn permit_write(
         &self,
         who: &Who,
@@ -160,17 +155,17 @@ impl Api {
             Request::Put(put) => auth.check_put(by, put),
             Request::DeleteRange(delete) => auth.check_delete(by, delete),
             Request::Txn(txn) => auth.check_txn(by, txn),
-            other => unreachable!("{other:?} names no keys to write"),
+            other => unreachable!("{other:?} is not a write"),
         };
         let permitted = self.permit_newest(who, check).await;
         match permitted {
-            Ok(permit) if matches!(who, Who::Nobody) || !may_bind(request) => Ok(permit),
+            Ok(permit) if matches!(who, Who::Nobody) || !may_attach_lease(request) => Ok(permit),
             permitted => Box::pin(self.permit_leases(who, request, permitted)).await,
         }
     }
 
-    /// The part of [`Api::permit_write`] that may have to wait. A user that attaches a key to a lease can also revoke
-    /// the lease, which deletes all its keys. So the user must be allowed to write all of them.
+    /// The slow path of [`Api::permit_write`]. A user who attaches a key to a lease can also revoke
+    /// the lease, deleting all its keys, so they need write access to all of them.
     async fn permit_leases(
         &self,
         who: &Who,
@@ -197,10 +192,10 @@ impl Api {
         }
     }
 
-    /// Checks that the caller may read or write all keys of `leases`, or of all leases if there is no list.
+    /// Checks that the caller has `access` to all keys of `leases` (of all leases if `None`).
     ///
-    /// # Errors
-    /// [`Status::PERMISSION_DENIED`]. Other errors of permissions are reported only if the leases have keys.
+    /// Fails with [`Status::PERMISSION_DENIED`] if not. Other permission errors are reported only
+    /// if the leases have keys.
     pub(super) async fn check_lease_keys(
         &self,
         who: &Who,
@@ -216,7 +211,7 @@ impl Api {
         Ok((permit, forbidden))
     }
 
-    /// The key ranges that the caller may not read, or may not write.
+    /// Returns the key ranges to which the caller does not have `access`.
     pub(super) fn forbidden(
         &self,
         who: &Who,
@@ -229,7 +224,7 @@ impl Api {
 }
 
 /// Whether a request may attach keys to leases.
-fn may_bind(request: &Request) -> bool {
+fn may_attach_lease(request: &Request) -> bool {
     match request {
         Request::Put(put) => put.lease != 0,
         _ => matches!(request, Request::Txn(_)),

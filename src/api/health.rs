@@ -1,5 +1,5 @@
-//! The health service of gRPC. As in etcd, it only knows the whole server, by the empty name, and always answers
-//! `SERVING`. The pages `/health` and `/readyz` show whether the store works.
+//! The gRPC health service. As in etcd, it only knows the empty service name (the whole server) and
+//! always reports `SERVING`. Use `/health` and `/readyz` to see whether the store works.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,6 @@ use super::status::Status;
 use super::stream::Responses;
 use super::{decode, encode};
 
-/// The only known name.
 const WHOLE_SERVER: &str = "";
 
 pub(super) fn unary(method: &Method, request: Bytes) -> Result<Bytes, Status> {

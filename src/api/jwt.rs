@@ -1,7 +1,7 @@
-//! JSON Web Tokens (RFC 7519) with etcd's claims: user name, auth revision at the login, and expiry time. A member
-//! needs only the public key to verify them, so other systems can issue tokens, too.
+//! JSON Web Tokens (RFC 7519) with etcd's claims: user name, auth revision at authentication, and
+//! expiry. Verification needs only the public key, so other systems can issue tokens too.
 //!
-//! This file has the format; a library does the cryptography.
+//! This file implements the format. The cryptography comes from a library.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -44,47 +44,26 @@ enum Verifier {
     Key(ParsedPublicKey),
 }
 
-/// Why the options of `--auth-token` cannot be used. Where etcd has the same check, the text is etcd's.
+/// Invalid `--auth-token` options. Where etcd has the same check, the message matches etcd's.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Unknown signature method.
     #[error("auth: invalid auth signature method")]
     Method,
     /// There is no key, or no private key for HMAC.
     #[error("auth: missing key data")]
     NoKey,
-    /// Public and private key do not belong together.
     #[error("auth: public and private keys don't match")]
     Mismatch,
-    /// A file cannot be read.
     #[error("open {path}: {source}")]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// A file has no key in PEM format.
-    #[error("{path} holds no key: {source}")]
-    Pem {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: pem::Error,
-    },
-    /// A key does not fit the signature method.
-    #[error("{path}: the key is none for {method}: {source}")]
-    Key {
-        /// The file.
-        path: PathBuf,
-        /// The method.
-        method: &'static str,
-        /// Why.
-        source: KeyRejected,
-    },
+    File { path: PathBuf, source: io::Error },
+    /// The file contains no PEM-encoded key.
+    #[error("{path} contains no key: {source}")]
+    Pem { path: PathBuf, source: pem::Error },
+    #[error("{path}: invalid key for {method}: {source}")]
+    Key { path: PathBuf, method: &'static str, source: KeyRejected },
 }
 
-/// A family of signature methods, with the parameters of the library.
+/// A family of signature methods, with the crypto library's parameters.
 enum Family {
     Hmac(hmac::Algorithm),
     Rsa(&'static dyn RsaEncoding),
@@ -94,7 +73,7 @@ enum Family {
 
 fn method(name: &str) -> Option<(&'static str, Family, &'static dyn VerificationAlgorithm)> {
     use Family::{Ecdsa, Ed25519, Hmac, Rsa};
-    // HMAC has no public keys, so its third column is never used.
+    // HMAC has no public key, so its verification algorithm is an unused placeholder.
     Some(match name {
         "HS256" => ("HS256", Hmac(hmac::HMAC_SHA256), &signature::ED25519),
         "HS384" => ("HS384", Hmac(hmac::HMAC_SHA384), &signature::ED25519),
@@ -132,10 +111,7 @@ fn method(name: &str) -> Option<(&'static str, Family, &'static dyn Verification
 }
 
 impl Jwt {
-    /// Reads the keys.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Loads the keys.
     pub fn open(options: &JwtOptions) -> Result<Jwt, Error> {
         let (method, family, verification) = method(&options.method).ok_or(Error::Method)?;
         let ttl = options.ttl;
@@ -157,8 +133,8 @@ impl Jwt {
         };
         let signer = match private {
             Some((path, pem)) => Some(family.signer(&pem).map_err(|error| match error {
-                Unusable::Pem(source) => Error::Pem { path: path.clone(), source },
-                Unusable::Key(source) => refused(path)(source),
+                KeyError::Pem(source) => Error::Pem { path: path.clone(), source },
+                KeyError::Key(source) => refused(path)(source),
             })?),
             None => None,
         };
@@ -186,17 +162,14 @@ impl Jwt {
         }
     }
 
-    /// Makes a token for a user that logs in.
-    ///
-    /// # Errors
-    /// There is no private key.
+    /// Issues a token for `user`. Fails if there is no private key.
     pub fn sign(&self, user: &str, auth_revision: u64) -> Result<String, Status> {
         let verify_only = "auth: token signing attempted with verify-only key";
         let signer = self.signer.as_ref().ok_or(Status::fixed(Code::Unknown, verify_only))?;
         let header = serde_json::json!({ "alg": self.method, "typ": "JWT" });
-        let end_s = (since_1970() + self.ttl).as_secs();
+        let expiry_s = (since_1970() + self.ttl).as_secs();
         let claims =
-            serde_json::json!({ "username": user, "revision": auth_revision, "exp": end_s });
+            serde_json::json!({ "username": user, "revision": auth_revision, "exp": expiry_s });
         let mut token =
             BASE64.encode(header.to_string()) + "." + &BASE64.encode(claims.to_string());
         let signature = signer.sign(token.as_bytes());
@@ -205,7 +178,7 @@ impl Jwt {
         Ok(token)
     }
 
-    /// Returns the user of a token, and how long the token is still valid. `None` if it is not valid.
+    /// Returns the token's user and remaining lifetime, or `None` if the token is invalid.
     #[must_use]
     pub fn verify(&self, token: &str) -> Option<(Principal, Duration)> {
         let (message, signature) = token.rsplit_once('.')?;
@@ -240,21 +213,21 @@ impl Jwt {
     }
 }
 
-/// The key in a PEM file. As in etcd, it has the form PKIX or PKCS #1, or is in a certificate.
+/// Extracts the public key from a PEM file. Like etcd, accepts PKIX, PKCS #1 or a certificate.
 fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
     let (_, Pem { contents, .. }) = parse_x509_pem(pem).ok()?;
     let certificate = X509Certificate::from_der(&contents).ok();
     Some(certificate.map_or_else(|| contents.clone(), |(_, it)| it.public_key().raw.to_vec()))
 }
 
-enum Unusable {
+enum KeyError {
     Pem(pem::Error),
     Key(KeyRejected),
 }
 
 impl Family {
-    fn signer(&self, pem: &[u8]) -> Result<Signer, Unusable> {
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(Unusable::Pem)?;
+    fn signer(&self, pem: &[u8]) -> Result<Signer, KeyError> {
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(KeyError::Pem)?;
         let der = key.secret_der();
         let is_pkcs8 = matches!(key, PrivateKeyDer::Pkcs8(_));
         let signer = match self {
@@ -273,7 +246,7 @@ impl Family {
             .map(Signer::Ecdsa),
             Family::Ed25519 => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(Signer::Ed25519),
         };
-        signer.map_err(Unusable::Key)
+        signer.map_err(KeyError::Key)
     }
 }
 
@@ -289,7 +262,7 @@ impl Signer {
                 pair.sign(*encoding, &random, message, &mut signature).map(|()| signature)
             }
         };
-        signed.expect("a key that was accepted signs")
+        signed.expect("the key was validated on load")
     }
 
     fn public_key(&self) -> Option<&[u8]> {

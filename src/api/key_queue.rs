@@ -1,7 +1,7 @@
-//! The queue of keys for locks and elections. Each client puts a key with a common prefix, attached to its lease. The
-//! client with the oldest key has the lock or leads. All others watch the key before their own, so that a deleted key
-//! wakes only one client. The keys are the same as those of etcd's client library, so clients that use it wait in the
-//! same queue.
+//! The wait queue behind locks and elections. Each client puts a key under a common prefix,
+//! attached to its lease. The oldest key holds the lock or leadership. Every other client watches
+//! its predecessor's key, so a deletion wakes only one client. The keys match those of etcd's
+//! client library, whose users therefore share the queue.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -21,10 +21,10 @@ use crate::keys::{LeaseId, Revision, prefix_end};
 use crate::request::Request;
 use crate::txn::cost;
 
-/// Time to live of a lease that is granted for a caller without one.
+/// TTL of the lease granted to a caller that supplies none.
 const SESSION_TTL_S: i64 = 60;
 
-/// A queue: all keys that begin with `name` + "/".
+/// All keys with the prefix `<name>/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyQueue {
     prefix: Bytes,
@@ -35,14 +35,14 @@ impl KeyQueue {
         KeyQueue { prefix: [name, b"/"].concat().into() }
     }
 
-    /// The key of a lease: its ID in hexadecimal, with a sign.
+    /// A lease's key: the prefix followed by the lease ID in signed hexadecimal.
     pub(super) fn key_of(&self, lease: LeaseId) -> Bytes {
         let sign = if lease.0 < 0 { "-" } else { "" };
         let hex = format!("{sign}{:x}", lease.0.unsigned_abs());
         [&self.prefix[..], hex.as_bytes()].concat().into()
     }
 
-    /// The range of all keys, as `key` and `range_end`.
+    /// Returns `(key, range_end)` for the whole queue.
     pub(super) fn range(&self) -> (Bytes, Bytes) {
         (self.prefix.clone(), prefix_end(&self.prefix).into())
     }
@@ -52,7 +52,7 @@ impl KeyQueue {
         self.by_creation(SortOrder::Ascend)
     }
 
-    /// A request for the newest key that was created at `max_create` or before.
+    /// A request for the most recent key created at or before `max_create`.
     fn last(&self, max_create: Revision) -> pb::RangeRequest {
         let max_create_revision = max_create.0;
         pb::RangeRequest { max_create_revision, ..self.by_creation(SortOrder::Descend) }
@@ -71,7 +71,8 @@ impl KeyQueue {
     }
 }
 
-/// A comparison that is true if the key was created at this revision; with 0, if it does not exist.
+/// A compare that holds if the key was created at `create_revision`, or for 0, if it does not
+/// exist.
 pub(super) fn created_at(key: &Bytes, create_revision: i64) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Equal as i32,
@@ -82,12 +83,11 @@ pub(super) fn created_at(key: &Bytes, create_revision: i64) -> pb::Compare {
     }
 }
 
-/// An operation of a transaction.
 pub(super) fn op(request: pb::request_op::Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// The key-value pair that the operation at `index` has read, if any.
+/// Returns the first row read by the operation at `index`, if any.
 pub(super) fn read_at(response: &pb::TxnResponse, index: usize) -> Option<&KeyValue> {
     match response.responses.get(index)?.response.as_ref()? {
         pb::response_op::Response::ResponseRange(range) => range.kvs.first(),
@@ -96,7 +96,7 @@ pub(super) fn read_at(response: &pb::TxnResponse, index: usize) -> Option<&KeyVa
 }
 
 impl Api {
-    /// Returns the caller's lease, or a new one if it has none.
+    /// Returns the caller's lease, granting a new one if it has none.
     pub(super) async fn session(&self, caller: &Caller, lease: LeaseId) -> Result<LeaseId, Status> {
         if lease.is_some() {
             return Ok(lease);
@@ -104,7 +104,7 @@ impl Api {
         Ok(LeaseId(self.grant(caller, LeaseId::NONE, SESSION_TTL_S).await?.id))
     }
 
-    /// Runs a transaction with all checks for requests of clients.
+    /// Runs a transaction with the same checks as a client's.
     pub(super) async fn checked_txn(
         &self,
         caller: &Caller,
@@ -132,8 +132,9 @@ impl Api {
         Ok((revision, response.kvs.into_iter().next()))
     }
 
-    /// Waits until the queue has no key that was created before `key`, which was created at `mine`. Returns the revision
-    /// at which `key` was seen as the first one; `None` if its lease has ended meanwhile, which deletes it.
+    /// Waits until no key in the queue is older than `key`, which was created at revision `mine`.
+    /// Returns the revision at which `key` was seen at the head, or `None` if it was deleted in the
+    /// meantime, for example because its lease expired.
     pub(super) async fn wait_until_first(
         &self,
         caller: &Caller,
@@ -142,16 +143,17 @@ impl Api {
         mine: Revision,
     ) -> Result<Option<Revision>, Status> {
         loop {
-            let (revision, before) = self.read_one(caller, keys.last(mine.prev())).await?;
-            let Some(before) = before else {
+            let (revision, predecessor) = self.read_one(caller, keys.last(mine.prev())).await?;
+            let Some(predecessor) = predecessor else {
                 let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
                 let (revision, kv) = self.read_one(caller, get).await?;
-                // Another call with the same lease may have created it again, behind other keys.
+                // Another call with the same lease may have recreated the key further back in the
+                // queue.
                 return Ok(kv.filter(|kv| kv.create_revision == mine.0).map(|_| revision));
             };
-            let (key, next) = (before.key, revision.next());
+            let (key, next) = (predecessor.key, revision.next());
             let mut changes = self.changes(caller, key, Bytes::new(), next, true)?;
-            // If the watch ends because its history was compacted, read again.
+            // If the watch is cancelled by a compaction, read again.
             while let Some((_, events)) = changes.next().await? {
                 if events.iter().any(|event| event.r#type() == EventType::Delete) {
                     break;
@@ -160,7 +162,7 @@ impl Api {
         }
     }
 
-    /// Watches a range from `start` on.
+    /// Watches a range from revision `start`.
     pub(super) fn changes(
         &self,
         caller: &Caller,
@@ -189,13 +191,13 @@ impl Api {
     }
 }
 
-/// The events of a watched range.
+/// The event stream of a watched range.
 pub(super) struct Changes {
     stream: WatchStream,
 }
 
 impl Changes {
-    /// Returns the next events with their header; `None` if their history was compacted before they were read.
+    /// Returns the next batch of events, or `None` if it was compacted before it could be read.
     pub(super) async fn next(
         &mut self,
     ) -> Result<Option<(pb::ResponseHeader, Vec<Event>)>, Status> {
@@ -217,20 +219,20 @@ impl Changes {
     }
 }
 
-/// Removes the key of a caller that disconnects while it waits. Otherwise the next clients would have to wait until
-/// its lease expires.
+/// Removes the key of a caller that disconnects while waiting. Otherwise its successors would have
+/// to wait for its lease to expire.
 pub(super) struct SendOnDrop<'a> {
     queue: &'a RequestQueue,
     request: Option<Request>,
 }
 
 impl<'a> SendOnDrop<'a> {
-    /// Sends `request` to the engine when this is dropped, unless [`SendOnDrop::cancel`] was called.
+    /// Sends `request` to the engine on drop, unless [`SendOnDrop::cancel`] was called.
     pub(super) fn new(queue: &'a RequestQueue, request: Request) -> SendOnDrop<'a> {
         SendOnDrop { queue, request: Some(request) }
     }
 
-    /// The caller keeps its key.
+    /// Disarms the guard, so the caller keeps its key.
     pub(super) fn cancel(mut self) {
         self.request = None;
     }

@@ -1,6 +1,6 @@
-//! The KV service. Put and Range are the most frequent calls, so they do as little as possible: decode, check, ask
-//! the engine, and encode the answer into a buffer of the right size. The engine returns the rows of a range already
-//! encoded.
+//! The KV service. Put and Range are the hot path, so they do the minimum: decode, validate, call
+//! the engine, and encode the response into an exactly sized buffer. The engine returns a range's
+//! rows already encoded.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_proto::Method;
@@ -20,8 +20,8 @@ use crate::keys::Revision;
 use crate::request::{Answer, RangeReply, ReadLimits, Reply, Request};
 use crate::txn::cost;
 
-/// From this size on, the response header is appended to the encoded rows, so that the rows need not be copied.
-/// Protobuf allows fields in any order, and the copy would cost more than all other work on a long answer.
+/// For rows of at least this size, the header is appended to them instead of prepended, to avoid a
+/// copy that would dominate the cost of a large response. Protobuf allows any field order.
 const APPEND_BYTES: usize = 16 << 10;
 
 /// Protobuf field keys: field number and wire type in one byte.
@@ -40,11 +40,11 @@ impl Api {
         let len_bytes = request.len();
         let put: pb::PutRequest = decode(request)?;
         if !self.has_space(cost::put(&put)) {
-            // Boxed, so that the futures of puts stay small.
+            // Boxed to keep the put future small.
             return Err(Box::pin(self.out_of_space(&who, Request::Put(put), len_bytes)).await);
         }
         check::put(&put)?;
-        // An invalid token is reported before a request that is too large.
+        // An invalid token takes precedence over an oversized request.
         who.principal()?;
         check::size(len_bytes, self.settings.max_request_bytes)?;
         let bytes = cost::put_answer(&put) + cost::written(len_bytes);
@@ -54,7 +54,7 @@ impl Api {
         drop(who);
         let (answer, held) = self.queue.ask_for(permit, put, held).await?;
         let Answer { revision, reply: Reply::Put(mut response) } = answer else {
-            unreachable!("a put is answered as a put")
+            unreachable!("expected Reply::Put")
         };
         response.header = Some(self.queue.header(revision.0));
         Ok(Response::whole(encode(&response), held))
@@ -82,11 +82,11 @@ impl Api {
                 Box::pin(async { Rows::new(&self.queue, range, memory).await?.respond(head).await })
                     .await
             }
-            other => unreachable!("{other:?} answers no range"),
+            other => unreachable!("unexpected reply to a range: {other:?}"),
         }
     }
 
-    /// The less frequent methods of the service.
+    /// Serves the less frequent KV methods.
     pub(super) async fn kv(
         &self,
         method: &Method,
@@ -100,7 +100,7 @@ impl Api {
             "DeleteRange" => {
                 let delete: pb::DeleteRangeRequest = decode(request.clone())?;
                 check::delete_range(&delete)?;
-                // An invalid token is reported before a request that is too large.
+                // An invalid token takes precedence over an oversized request.
                 who.principal()?;
                 check::size(len_bytes, self.settings.max_request_bytes)?;
                 let bytes = cost::delete_answer(&delete) + cost::written(len_bytes);
@@ -122,7 +122,7 @@ impl Api {
                     return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
                 }
                 check::txn(&txn, self.settings.max_txn_ops)?;
-                // An invalid token is reported before a request that is too large.
+                // An invalid token takes precedence over an oversized request.
                 who.principal()?;
                 if !cost::only_reads(&txn) {
                     check::size(len_bytes, self.settings.max_request_bytes)?;
@@ -157,8 +157,8 @@ impl Api {
         }
     }
 
-    /// Streams a range in pieces. Merged, they are the answer of [`Api::range`]. Header, `more` and `count` are in
-    /// the last piece.
+    /// Streams a range in chunks that merge into the response of [`Api::range`]. The last chunk
+    /// carries the header, `more` and `count`.
     pub(super) async fn range_stream(
         &self,
         caller: &Caller,
@@ -189,16 +189,16 @@ impl Api {
                 }
                 (RangeReply { kvs: BytesMut::new(), more, count }, rows.into_held())
             }
-            other => unreachable!("{other:?} answers no range"),
+            other => unreachable!("unexpected reply to a range: {other:?}"),
         };
         responses.push(stream_response(range_response(header, last)));
-        // The answer's memory stays reserved until the client has received most of it.
+        // Keep the memory reserved until the client has received most of the response.
         responses.emptied().await;
         drop(held);
         Ok(())
     }
 
-    /// Reads a range that was checked and has few rows.
+    /// Reads an already validated range that is small enough to buffer.
     pub(super) async fn ask_range(
         &self,
         permit: Permit,
@@ -216,12 +216,12 @@ impl Api {
                 }
                 RangeReply { kvs, more, count }
             }
-            other => unreachable!("{other:?} answers no range"),
+            other => unreachable!("unexpected reply to a range: {other:?}"),
         };
         Ok((answer.revision, reply))
     }
 
-    /// Deletes a range that was checked. Returns the reserved memory with the answer.
+    /// Runs an already validated delete. Returns the memory reservation with the response.
     pub(super) async fn delete_range(
         &self,
         who: &Who,
@@ -241,13 +241,13 @@ impl Api {
     ) -> Result<(pb::DeleteRangeResponse, Held), Status> {
         let (answer, held) = self.queue.ask_for(permit, delete, held).await?;
         let Answer { revision, reply: Reply::DeleteRange(mut response) } = answer else {
-            unreachable!("a deletion is answered as a deletion")
+            unreachable!("expected Reply::DeleteRange")
         };
         response.header = Some(self.queue.header(revision.0));
         Ok((response, held))
     }
 
-    /// Runs a transaction that was checked. Returns the reserved memory with the answer.
+    /// Runs an already validated transaction. Returns the memory reservation with the response.
     pub(super) async fn txn(
         &self,
         who: &Who,
@@ -267,7 +267,7 @@ impl Api {
     ) -> Result<(pb::TxnResponse, Held), Status> {
         let (answer, held) = self.queue.ask_for(permit, txn, held).await?;
         let Answer { revision, reply: Reply::Txn(mut response) } = answer else {
-            unreachable!("a transaction is answered as a transaction")
+            unreachable!("expected Reply::Txn")
         };
         response.header = Some(self.queue.header(revision.0));
         Ok((response, held))
@@ -283,14 +283,14 @@ pub(super) fn range_response(header: Option<pb::ResponseHeader>, reply: RangeRep
     let more_len = if reply.more { 2 } else { 0 };
     let count = reply.count as u64;
     let count_len = if count == 0 { 0 } else { 1 + encoded_len_varint(count) };
-    let around = header_len + more_len + count_len;
+    let overhead = header_len + more_len + count_len;
     let mut buffer = if reply.kvs.len() >= APPEND_BYTES {
         let mut buffer = reply.kvs;
-        buffer.reserve(around);
+        buffer.reserve(overhead);
         put_header(&mut buffer, header);
         buffer
     } else {
-        let mut buffer = BytesMut::with_capacity(around + reply.kvs.len());
+        let mut buffer = BytesMut::with_capacity(overhead + reply.kvs.len());
         put_header(&mut buffer, header);
         buffer.extend_from_slice(&reply.kvs);
         buffer
@@ -312,7 +312,7 @@ fn put_header(buffer: &mut BytesMut, header: Option<pb::ResponseHeader>) {
     }
 }
 
-/// Encodes a `RangeStreamResponse` that contains `piece`.
+/// Wraps `piece` in a `RangeStreamResponse`.
 fn stream_response(piece: Bytes) -> Bytes {
     let len = piece.len();
     let mut buffer = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + len);

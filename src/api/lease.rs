@@ -1,4 +1,4 @@
-//! The Lease service. It generates lease IDs if the client gives none. The engine manages the leases.
+//! The Lease service. It generates an ID if the client supplies none; the engine does the rest.
 
 use bytes::Bytes;
 use cored_proto::Method;
@@ -12,8 +12,8 @@ use crate::keys::LeaseId;
 use crate::request::{Answer, Reply, Request};
 use crate::txn::cost;
 
-/// Most leases that are renewed by one request to the engine, which takes about half a millisecond.
-const RENEWED_MAX: usize = 500;
+/// Maximum leases renewed per engine request. A full batch takes about half a millisecond.
+const KEEP_ALIVE_BATCH_MAX: usize = 500;
 
 impl Api {
     pub(super) async fn lease(
@@ -32,7 +32,8 @@ impl Api {
                 let id = LeaseId(revoke.id);
                 let who = self.identify(caller);
                 self.permit(&who, Store::check_known)?;
-                // Checked before the revocation begins, so that a refused one does not affect the lease.
+                // Check before the revocation starts, so that a rejected one leaves the lease
+                // untouched.
                 let (permit, forbidden) =
                     self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
                 let header = self.done(permit, Request::LeaseRevoke { id, forbidden }).await?;
@@ -49,7 +50,7 @@ impl Api {
                 let Answer { revision, reply: Reply::TimeToLive { ttl_s, granted_s, keys } } =
                     self.queue.ask(permit, ask).await?
                 else {
-                    unreachable!("a question for time is answered with time")
+                    unreachable!("expected Reply::TimeToLive")
                 };
                 if !keys.is_empty() {
                     forbidden.check(&keys)?;
@@ -71,7 +72,7 @@ impl Api {
                 let Answer { revision, reply: Reply::Leases(ids) } =
                     self.queue.ask(permit, Request::LeaseLeases).await?
                 else {
-                    unreachable!("a question for leases is answered with leases")
+                    unreachable!("expected Reply::Leases")
                 };
                 Ok(encode(&pb::LeaseLeasesResponse {
                     header: Some(self.queue.header(revision.0)),
@@ -82,8 +83,8 @@ impl Api {
         }
     }
 
-    /// Renews leases and answers in the order of the requests. Requests that have arrived together are sent to the
-    /// engine together. For a lease that does not exist the answer has a TTL of 0, and the stream continues.
+    /// Renews leases and responds in request order. Requests that arrive together are batched. An
+    /// unknown lease gets a TTL of 0, and the stream stays open.
     pub(super) async fn lease_keep_alive(
         &self,
         caller: &Caller,
@@ -91,7 +92,7 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         loop {
-            let messages = requests.next_some(RENEWED_MAX).await?;
+            let messages = requests.next_some(KEEP_ALIVE_BATCH_MAX).await?;
             if messages.is_empty() {
                 return Ok(());
             }
@@ -110,7 +111,7 @@ impl Api {
                 if ids.len() == 1 {
                     return Err(refused);
                 }
-                // One refused lease must not keep the others from being renewed.
+                // One rejected lease must not prevent the others from being renewed.
                 for id in ids {
                     self.renew(caller, &[id], responses).await?;
                 }
@@ -132,7 +133,7 @@ impl Api {
         let ask = Request::LeaseKeepAlive { ids: ids.to_vec() };
         let Answer { revision, reply: Reply::Ttls(ttls_s) } = self.queue.ask(permit, ask).await?
         else {
-            unreachable!("a renewal is answered with seconds")
+            unreachable!("expected Reply::Ttls")
         };
         for (id, ttl) in ids.iter().zip(ttls_s) {
             let header = Some(self.queue.header(revision.0));
@@ -141,7 +142,7 @@ impl Api {
         Ok(())
     }
 
-    /// Grants a lease with at least the shortest TTL. Without an ID from the caller a new one is generated.
+    /// Grants a lease, raising its TTL to the minimum and generating an ID if the caller gave none.
     pub(super) async fn grant(
         &self,
         caller: &Caller,
@@ -168,15 +169,15 @@ impl Api {
         let id = if wanted.is_some() { wanted } else { generated() };
         let answer = self.queue.ask(permit, Request::LeaseGrant { id, ttl_s }).await?;
         let Answer { revision, reply: Reply::Ttl(ttl) } = answer else {
-            unreachable!("a grant is answered with seconds")
+            unreachable!("expected Reply::Ttl")
         };
         let header = Some(self.queue.header(revision.0));
         Ok(pb::LeaseGrantResponse { header, id: id.0, ttl, error: String::new() })
     }
 }
 
-/// A positive ID that no other lease has, because there are so many.
+/// Returns a random positive ID. With 63 bits, collisions are negligible.
 fn generated() -> LeaseId {
-    let number = getrandom::u64().expect("the operating system has random numbers");
+    let number = getrandom::u64().expect("the OS random source works");
     LeaseId((number >> 1).max(1).cast_signed())
 }

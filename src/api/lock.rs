@@ -1,5 +1,5 @@
-//! The Lock service: waits for a lock in place of its caller. It uses transactions, ranges and watches like a client,
-//! and as in etcd returns their errors with the code `Unknown`.
+//! The Lock service, which waits for a lock on the caller's behalf. It uses transactions, ranges
+//! and watches like any client. As in etcd, their errors are returned with the code `Unknown`.
 
 use bytes::Bytes;
 use cored_proto::Method;
@@ -43,8 +43,8 @@ impl Api {
         let lease = self.session(caller, LeaseId(request.lease)).await?;
         let keys = KeyQueue::new(&request.name);
         let key = keys.key_of(lease);
-        // One transaction, which is enough if no other client waits: put a key, or find the existing key of this
-        // lease, and read the first key of the queue.
+        // If the lock is uncontended, one transaction suffices: create this lease's key (or find
+        // the existing one) and read the head of the queue.
         let put = pb::PutRequest { key: key.clone(), lease: lease.0, ..Default::default() };
         let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
         let txn = pb::TxnRequest {

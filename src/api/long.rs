@@ -1,7 +1,7 @@
-//! Answers to ranges that are too long to read in one turn of a core. The range is read in slices, at a pinned
-//! revision, and twice: first to compute the length of the answer, which is in the header of a gRPC frame, then again
-//! while the client receives the rows. So even the longest answer needs little memory, and other clients are served
-//! in between. Rows that are not in key order come from [`Sorter`].
+//! Serves ranges that are too large to read in one turn. The range is read in slices at a pinned
+//! revision, in two passes: one to compute the response length for the gRPC frame header, and one
+//! while the client receives the rows. Even the largest response thus needs little memory, and
+//! other clients are served between slices. Rows not in key order come from [`Sorter`].
 
 use std::fmt;
 use std::pin::Pin;
@@ -25,21 +25,21 @@ use crate::request::{
 };
 use crate::{sizes, txn};
 
-/// The longest message that clients accept.
+/// The largest message that clients accept.
 pub(super) const MESSAGE_BYTES_MAX: u64 = sizes::MESSAGE_BYTES_MAX as u64;
 
-/// Reserved for a range that has a large row, so that a core sends at most five such rows at a time.
+/// Reservation for a range with a large row, sized so that a core sends at most five at a time.
 const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
 
-/// Longest time to receive an answer. Until its end, the store cannot remove the versions that are in the answer.
-const TAKEN_WITHIN: Duration = Duration::from_secs(3600);
+/// Deadline for receiving a response, whose pin holds back garbage collection until then.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The answer to a unary call: an encoded message.
+/// The encoded response to a unary call.
 #[derive(Debug)]
 pub enum Response {
-    /// In one piece, with the memory that is reserved until it has been sent.
+    /// A single buffer, with the memory reserved until it has been sent.
     Whole(Bytes, Held),
-    /// In pieces that are produced while the client receives them.
+    /// Chunks that are produced as the client receives them.
     Long(LongResponse),
 }
 
@@ -50,19 +50,19 @@ impl From<Bytes> for Response {
 }
 
 impl Response {
-    /// A message for which memory was reserved.
+    /// Wraps a message and resizes its reservation to fit.
     pub(super) fn whole(message: Bytes, held: Held) -> Response {
         let held = held.sends(message.len());
         Response::Whole(message, held)
     }
 }
 
-/// An encoded response in pieces.
+/// An encoded response that is streamed in chunks.
 pub struct LongResponse {
-    /// The length of the message.
+    /// Total length of the message.
     pub len_bytes: u32,
-    /// A piece ends after a field, at any depth, or after the length of an embedded message; never inside a row. The items
-    /// of a repeated field are consecutive. An error ends the stream early.
+    /// Chunks end after a field (at any depth) or after an embedded message's length prefix, never
+    /// inside a row. The items of a repeated field are contiguous. An error terminates the stream.
     pub pieces: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
 }
 
@@ -75,8 +75,8 @@ impl fmt::Debug for LongResponse {
 /// The rows of a range that is read in slices.
 pub(super) struct Rows {
     reader: Reader,
-    rest: Rest,
-    /// For a sorted range, from its first pass on. It replaces `rest`.
+    rest: Remainder,
+    /// Replaces `rest` for a sorted range, once the first pass is done.
     sorter: Option<Sorter>,
 }
 
@@ -85,21 +85,21 @@ pub(super) struct Reader {
     queue: Rc<RequestQueue>,
     range: LongRange,
     pub(super) held: Held,
-    /// Whether `held` has [`LARGE_ROW_RESERVATION_BYTES`].
+    /// Whether `held` has grown to [`LARGE_ROW_RESERVATION_BYTES`].
     allows_large_rows: bool,
     began: Instant,
 }
 
-/// The part of a range that was not read yet.
+/// The unread part of a range.
 #[derive(Clone)]
-struct Rest {
+struct Remainder {
     /// The remaining keys; `None` at the end of the range.
     keys: Option<KeyRange>,
-    /// Number of rows that are still needed.
+    /// Rows left until the limit.
     rows: usize,
 }
 
-/// The fields of an answer besides its rows, and the length of the rows.
+/// A response's `count` and `more` fields, and the encoded size of its rows.
 pub(super) struct Measured {
     pub(super) count: i64,
     pub(super) more: bool,
@@ -107,10 +107,7 @@ pub(super) struct Measured {
 }
 
 impl Rows {
-    /// Begins to read a range, after memory for its slices could be reserved.
-    ///
-    /// # Errors
-    /// As [`Account::hold`].
+    /// Starts reading a range, first reserving memory for its slices with [`Account::hold`].
     pub(super) async fn new(
         queue: &Rc<RequestQueue>,
         range: LongRange,
@@ -121,7 +118,7 @@ impl Rows {
         Ok(Rows::with(queue, range, held))
     }
 
-    /// Begins to read a range with memory that is already reserved.
+    /// Starts reading a range with an existing reservation.
     pub(super) fn with(queue: &Rc<RequestQueue>, range: LongRange, held: Held) -> Rows {
         let request = &range.request;
         let rows = match request.limit {
@@ -137,18 +134,15 @@ impl Rows {
             allows_large_rows: false,
             began: Instant::now(),
         };
-        Rows { reader, rest: Rest { keys, rows }, sorter: None }
+        Rows { reader, rest: Remainder { keys, rows }, sorter: None }
     }
 
-    /// Returns the reserved memory.
     pub(super) fn into_held(self) -> Held {
         self.reader.held
     }
 
-    /// Reads the range as far as necessary to compute these values. `rows_bytes` is valid only with `lengths`.
-    ///
-    /// # Errors
-    /// Those of the engine; [`Status::RESPONSE_TOO_LARGE`] if the rows are too long for one message.
+    /// Reads as much of the range as needed to measure it. `rows_bytes` is valid only if `lengths`
+    /// is set. Fails with [`Status::RESPONSE_TOO_LARGE`] if the rows do not fit in one message.
     pub(super) async fn measure(&mut self, lengths: bool) -> Result<Measured, Status> {
         let (request, count) = (self.reader.request(), self.reader.range.count);
         if sorts(request) {
@@ -157,7 +151,7 @@ impl Rows {
         let (mut rest, limit) = (self.rest.clone(), self.rest.rows);
         let filters = txn::is_filtered(request);
         let (mut keys, mut rows, mut rows_bytes) = (0, 0, 0);
-        // With a filter, read until one row more than `limit` is found: only then is `more` known.
+        // With a filter, `more` is known only after finding one row beyond `limit`.
         while rest.keys.is_some()
             && (count.is_none() || lengths && (rows < limit || filters && rows == limit))
         {
@@ -179,7 +173,7 @@ impl Rows {
         let keys = self.rest.keys.clone().expect("a sorted range is read by its sorter");
         let (sorter, mut measured) = Sorter::new(&mut self.reader, keys, self.rest.rows).await?;
         if lengths && measured.more {
-            // Only sorting tells which rows are within the limit.
+            // We have to sort to know which rows fall within the limit.
             let mut trial = sorter.clone();
             measured.rows_bytes = 0;
             while measured.rows_bytes <= MESSAGE_BYTES_MAX
@@ -195,10 +189,7 @@ impl Rows {
         Ok(measured)
     }
 
-    /// Returns the next rows, encoded; `None` after the last.
-    ///
-    /// # Errors
-    /// As [`Reader::slice`].
+    /// Returns the next encoded rows, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.sorter.is_none() && sorts(self.reader.request()) {
             self.measure_sorted(false).await?;
@@ -217,10 +208,7 @@ impl Rows {
         Ok(None)
     }
 
-    /// Makes the answer for a client. `head` encodes everything but the rows.
-    ///
-    /// # Errors
-    /// As [`Rows::measure`].
+    /// Builds the client's response. `head` encodes everything but the rows.
     pub(super) async fn respond(
         mut self,
         head: impl FnOnce(RangeReply) -> Bytes,
@@ -244,11 +232,9 @@ impl Reader {
         &self.range.request
     }
 
-    /// Reads the first slice of `rest`, and advances `rest`, which becomes `None` at the end of the range. The slice can be
-    /// empty although the range has more rows.
-    ///
-    /// # Errors
-    /// Those of the engine and of [`Account::hold`]; [`Status::TIMEOUT`].
+    /// Reads the next slice and advances `rest`, which becomes `None` at the end of the range. A
+    /// slice can be empty even if more rows follow. Fails with [`Status::TIMEOUT`] after
+    /// [`RECEIVE_TIMEOUT`].
     pub(super) async fn slice(
         &mut self,
         rest: &mut Option<KeyRange>,
@@ -256,7 +242,7 @@ impl Reader {
         output: SliceOutput,
     ) -> Result<Sliced, Status> {
         let Some(keys) = rest.clone() else { return Ok(Sliced::default()) };
-        if self.began.elapsed() > TAKEN_WITHIN {
+        if self.began.elapsed() > RECEIVE_TIMEOUT {
             return Err(Status::TIMEOUT);
         }
         self.held.taken();
@@ -264,12 +250,10 @@ impl Reader {
         let (request, end) = (Arc::clone(request), keys.end.clone());
         let allows_large_rows = self.allows_large_rows;
         let slice = Slice { request, at: **pin, keys, rows_max, output, allows_large_rows };
-        // The revision was confirmed when it was pinned, so this member can read it under any leader.
+        // The revision was confirmed when it was pinned, so it can be read under any leader.
         let slice = Request::Slice(Box::new(slice));
         let answer = self.queue.ask_any_leader(Permit::MEMBER, slice).await?;
-        let Reply::Slice(mut sliced) = answer.reply else {
-            unreachable!("a slice is answered as one")
-        };
+        let Reply::Slice(mut sliced) = answer.reply else { unreachable!("expected Reply::Slice") };
         if sliced.has_large_row {
             self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await?;
             self.allows_large_rows = true;
@@ -281,7 +265,7 @@ impl Reader {
     }
 }
 
-/// Whether a request can return several rows, and wants them in another order than ascending by key.
+/// Whether the request can return several rows in an order other than ascending by key.
 fn sorts(request: &pb::RangeRequest) -> bool {
     txn::is_sorted(request) && !request.count_only && !request.range_end.is_empty()
 }

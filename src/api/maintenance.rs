@@ -1,5 +1,5 @@
-//! The Maintenance service: status, alarms, hashes of the data, leader transfer and defragmentation. A
-//! defragmentation is just a checkpoint, which does not block clients.
+//! The Maintenance service: status, alarms, data hashes, leadership transfer and defragmentation.
+//! Defragmenting just takes a checkpoint, which does not block clients.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -19,13 +19,13 @@ use crate::redo::is_internal_alarm;
 use crate::release::{ClusterVersion, Downgrade, Release};
 use crate::request::{Answer, Reply, Request, StatusReply};
 
-/// Time for a leader transfer, in addition to two election timeouts, as in etcd.
-const MOVE_WITHIN: Duration = Duration::from_secs(5);
+/// A leadership transfer times out after this plus two election timeouts, as in etcd.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time between two checks whether the leader has changed.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+/// How often to poll for a leader change.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What the member says about itself while its disk is full. That alone is no failure: others have space.
+/// Reported while this member's disk is full. That alone is not a failure: others may have space.
 pub(super) const FULL_DISK: &str = "the disk of this member is full";
 
 impl Api {
@@ -72,16 +72,16 @@ impl Api {
             "Defragment" => {
                 let pb::DefragmentRequest {} = decode(request)?;
                 self.permit(&who, Store::check_admin)?;
-                // The new checkpoint does not have the versions that were compacted.
+                // The new checkpoint omits compacted versions.
                 self.queue.ask_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
-                // As in etcd, without a header.
+                // etcd sends no header either.
                 Ok(encode(&pb::DefragmentResponse { header: None }))
             }
             "MoveLeader" => {
                 let pb::MoveLeaderRequest { target_id } = decode(request)?;
                 self.permit(&who, Store::check_admin)?;
                 self.move_leader(target_id).await?;
-                // As in etcd, without a header.
+                // etcd sends no header either.
                 Ok(encode(&pb::MoveLeaderResponse { header: None }))
             }
             "Downgrade" => {
@@ -93,7 +93,7 @@ impl Api {
         }
     }
 
-    /// Transfers the leadership from this member to another voter, and waits until that is done.
+    /// Transfers leadership from this member to another voter and waits for completion.
     async fn move_leader(&self, to: u64) -> Result<(), Status> {
         let leader = &self.settings.leader;
         let own_id = self.queue.identity().member_id;
@@ -108,26 +108,26 @@ impl Api {
             return Ok(());
         }
         leader.hand_to(Some(to));
-        // This request makes all cores run a turn, in which core 0 begins the transfer.
+        // This request triggers a turn on every core, in which core 0 starts the transfer.
         self.ask_status().await?;
         self.wait_for_leader(|leader| leader == to).await
     }
 
-    /// Waits until `is_new` is true of the leader.
+    /// Waits for a leader whose ID satisfies `is_new`.
     pub(super) async fn wait_for_leader(&self, is_new: impl Fn(u64) -> bool) -> Result<(), Status> {
         let Settings { leader, election, sleep, .. } = &self.settings;
-        let tries = (MOVE_WITHIN + 2 * *election).as_millis() / LOOK_AGAIN.as_millis();
+        let tries = (TRANSFER_TIMEOUT + 2 * *election).as_millis() / POLL_INTERVAL.as_millis();
         for _ in 0..tries {
             if leader.id().is_some_and(&is_new) {
                 return Ok(());
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         Err(Status::MOVE_TOO_LONG)
     }
 
-    /// Lets the cluster go back to the release before its version, with etcd's errors. The versions are those of cored. If
-    /// there is nothing to cancel, that is no error, as in etcd.
+    /// Validates, enables or cancels a downgrade to the previous cored release, with etcd's errors.
+    /// As in etcd, cancelling when there is no downgrade succeeds.
     async fn downgrade(
         &self,
         request: &pb::DowngradeRequest,
@@ -199,22 +199,21 @@ impl Api {
         })
     }
 
-    /// Whether this member is a learner, without a vote.
     pub(super) fn is_learner(&self, status: &StatusReply) -> bool {
         let own_id = self.queue.identity().member_id;
         status.members.iter().any(|member| member.id == own_id && member.is_learner)
     }
 
-    /// The status of the engine. It answers this even while it does not serve.
+    /// Fetches the engine's status, which is available even while it is not serving.
     pub(super) async fn ask_status(&self) -> Result<(pb::ResponseHeader, StatusReply), Status> {
         let answer = self.queue.ask(Permit::MEMBER, Request::Status).await?;
         let Answer { revision, reply: Reply::Status(status) } = answer else {
-            unreachable!("a question for the status is answered with the status")
+            unreachable!("expected Reply::Status")
         };
         Ok((self.queue.header(revision.0), status))
     }
 
-    /// The alarms that are raised.
+    /// Returns the active alarms.
     pub(super) async fn alarms(&self) -> Result<Alarms, Status> {
         let (_, StatusReply { alarms, .. }) = self.ask_status().await?;
         Ok(alarms.into_iter().collect())
@@ -225,14 +224,14 @@ impl Api {
         let Answer { revision, reply: Reply::Hash { hash, compact_revision, hash_revision } } =
             answer
         else {
-            unreachable!("a question for a digest is answered with one")
+            unreachable!("expected Reply::Hash")
         };
         let header = Some(self.queue.header(revision.0));
         Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision })
     }
 
-    /// Lists the alarms, raises one or disarms one. An unknown action is refused; in etcd 3.7 it causes a panic,
-    /// which repeats at every restart.
+    /// Lists, raises or clears alarms. Rejects unknown actions, which make etcd 3.7 panic, again on
+    /// every restart.
     async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
         if AlarmAction::try_from(request.action).is_err() {
             return Err(Status::fixed(Code::InvalidArgument, "unknown alarm action"));
@@ -242,13 +241,13 @@ impl Api {
         }
         let answer = self.queue.ask(Permit::MEMBER, Request::Alarm(request)).await?;
         let Answer { revision, reply: Reply::Alarms(alarms) } = answer else {
-            unreachable!("a request about alarms is answered with alarms")
+            unreachable!("expected Reply::Alarms")
         };
         Ok(pb::AlarmResponse { header: Some(self.queue.header(revision.0)), alarms })
     }
 }
 
-/// Whether `text` is a version with three numbers, such as `3.6.0` or `3.6.0-rc.1+linux`.
+/// Whether `text` is a three-part version such as `3.6.0` or `3.6.0-rc.1+linux`.
 fn is_version(text: &str) -> bool {
     let (text, metadata) = text.split_once('+').unwrap_or((text, "0"));
     let (numbers, release) = text.split_once('-').unwrap_or((text, "0"));
@@ -260,12 +259,11 @@ fn is_version(text: &str) -> bool {
         && [release, metadata].into_iter().all(|part| part.chars().all(is_part))
 }
 
-/// Whether there is an alarm of this type.
 pub(super) fn is_raised(alarms: &[pb::AlarmMember], kind: pb::AlarmType) -> bool {
     alarms.iter().any(|alarm| alarm.alarm == kind as i32)
 }
 
-/// Formats an alarm like Go, where a member or type of 0 is left out.
+/// Formats an alarm as Go does, omitting a member ID or type of 0.
 fn described(alarm: &pb::AlarmMember) -> String {
     let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
     let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));

@@ -1,13 +1,13 @@
-//! Limits the memory for answers, which all connections of a core share. A request reserves memory before it is
-//! evaluated, and releases it when the client has received the answer.
+//! Bounds the response memory that all connections of a core share. A request reserves memory
+//! before it is evaluated, and releases it once the client has received the response.
 //!
-//! **No connection may reserve more than is free for all others.** So a single connection gets nearly half of the
-//! memory, and ten get a twelfth each. An eighth is only for connections that have reserved nothing, so a new one finds
-//! some even if many others have taken their share one after the other. Requests that need more have to wait, which
-//! affects only their own connection.
+//! **No connection may reserve more than remains free for all others.** A single connection thus
+//! gets almost half of the memory, and ten get a twelfth each. An eighth is set aside for
+//! connections without a reservation, so that a new one finds room even after many others have
+//! taken their share. A request that needs more waits, which delays only its own connection.
 //!
-//! If clients receive their answers slowly, so that others have to wait for a long time, those that have reserved more
-//! than others lose their connections; see [`Account::begin_round`].
+//! If slow clients keep others waiting for long, those that have reserved more than the waiters are
+//! disconnected; see [`Account::begin_round`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -20,52 +20,55 @@ use futures_channel::oneshot;
 
 use super::status::Status;
 
-/// While others wait for memory, a connection is closed if its client needs this many rounds for a quarter of an answer;
-/// see [`Account::begin_round`].
+/// While others wait for memory, a client has this many rounds to receive each quarter of a
+/// response before it is disconnected; see [`Account::begin_round`].
 const ROUNDS_MAX: u32 = 6;
 
-/// The same while nobody else waits. The client of a backup may always receive nothing for this many rounds, because it
-/// may have to store elsewhere what it has received before. So may the client of a watch.
+/// The same limit when nobody else is waiting. It always applies to watches, and to backups, whose
+/// clients may pause to store what they have received.
 const PATIENT_ROUNDS_MAX: u32 = 10 * ROUNDS_MAX;
 
-/// Small requests overtake a large one that waits for memory, but only for this many rounds.
+/// Small requests may overtake a large waiting one for at most this many rounds.
 const OVERTAKEN_ROUNDS_MAX: u32 = 3;
 
-/// A request overtakes the requests of at most this many connections, because each of them takes time.
+/// Maximum connections that a request can overtake. Bounds the cost of scanning the queue.
 const OVERTAKEN_MAX: usize = 100;
 
-/// A connection that has reserved nothing gets this part of the memory (1 KiB) at once, even if none is free. So health
-/// checks and other short answers never wait.
+/// A connection without a reservation immediately gets up to `1 / SMALL_PARTS` of the memory (1
+/// KiB), even if none is free. Health checks and other small responses thus never wait.
 const SMALL_PARTS: usize = 1 << 16;
 
-/// A connection that has reserved more than this part of the memory waits for its own client, not for those of others.
-const LARGE_PARTS: usize = 16;
+/// A connection that holds more than `1 / LARGE_DIVISOR` of the memory is considered to be waiting
+/// for its own client, not for other connections.
+const LARGE_DIVISOR: usize = 16;
 
-/// The memory of a core.
+/// One core's response memory.
 pub struct Memory(Rc<Shared>);
 
 struct Shared {
     bytes_max: usize,
     round_time: Duration,
     used: Cell<usize>,
-    /// Bytes of the requests that wait.
+    /// Total size of the waiting requests.
     waiting_bytes: Cell<usize>,
     waiting_bytes_max: usize,
-    /// What the others must leave for requests that were overtaken long enough.
+    /// Bytes set aside for requests that may no longer be overtaken.
     kept: Cell<usize>,
-    /// While fewer bytes are free, no waiting request can be served. So the queue need not be searched for one.
+    /// A lower bound on the free bytes that any waiting request needs. Below it, scanning the queue
+    /// is pointless.
     least: Cell<usize>,
     /// The connections with waiting requests.
     queue: RefCell<BTreeMap<Place, Rc<Client>>>,
-    /// The number of the next connection, or of the next request that has to wait.
+    /// The next ID for a connection or a waiting request.
     next: Cell<u64>,
 }
 
-/// A place in the queue: whether the connection has reserved memory, and the number of its first waiting request. So
-/// those that have reserved nothing come first.
+/// A queue position: whether the connection holds memory, then the ID of its first waiting request.
+/// Connections without a reservation sort first.
 type Place = (bool, u64);
 
-/// The reserved memory of one connection. Clones belong to the same connection. The default account has no limit.
+/// One connection's share of the memory. Clones refer to the same connection. The default account
+/// is unlimited.
 #[derive(Clone, Debug, Default)]
 pub struct Account(Option<Rc<Client>>);
 
@@ -73,17 +76,17 @@ struct Client {
     number: u64,
     memory: Rc<Shared>,
     used: Cell<usize>,
-    /// By their numbers.
+    /// Keyed by request ID.
     waiting: RefCell<BTreeMap<u64, Waiting>>,
     waiting_bytes: Cell<usize>,
     place: Cell<Option<Place>>,
     /// The current round, see [`Account::begin_round`].
     round: Cell<u32>,
-    /// What is being sent, by the number of rounds since the client has received the last part.
+    /// In-flight responses, indexed by the number of rounds since they last made progress.
     sending: RefCell<VecDeque<Sending>>,
 }
 
-/// How many of each kind are being sent.
+/// Counts of in-flight responses by kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Sending {
     answers: usize,
@@ -93,36 +96,38 @@ struct Sending {
 impl Sending {
     const NOTHING: Sending = Sending { answers: 0, backups: 0 };
 
-    /// The count to which `held` belongs.
+    /// The counter that `held` belongs to.
     fn of(&mut self, held: &Held) -> &mut usize {
         if held.is_patient { &mut self.backups } else { &mut self.answers }
     }
 }
 
-/// A request that waits for `bytes` of memory.
+/// A request waiting for `bytes` of memory.
 struct Waiting {
     bytes: usize,
     since: Instant,
     served: oneshot::Sender<Held>,
 }
 
-/// Reserved memory. Dropping it releases the memory.
+/// A memory reservation, released on drop.
 #[derive(Debug, Default)]
 pub struct Held {
     client: Option<Rc<Client>>,
     bytes: usize,
-    /// Whether the client may always receive nothing for [`PATIENT_ROUNDS_MAX`].
+    /// Whether the client may always stall for [`PATIENT_ROUNDS_MAX`].
     is_patient: bool,
-    /// The round in which the client has received the last part of the answer; 0 before it is sent.
+    /// The round in which the response last made progress, or 0 before sending starts.
     round: Cell<u32>,
-    /// Bytes that the client has received since then.
+    /// Bytes the client has received since then.
     received: Cell<u32>,
 }
 
 impl Memory {
-    /// The memory of a core, with `bytes_max` bytes. While others wait for it, a client must
-    /// receive a quarter of each answer in `timeout`. The requests that wait may have `waiting_bytes_max` bytes, and those
-    /// of one connection no more than the others leave; further requests are rejected.
+    /// Creates a pool of `bytes_max` bytes. While others wait for memory, a client must receive
+    /// each quarter of a response within `timeout`.
+    ///
+    /// Waiting requests may total `waiting_bytes_max`, and one connection's may not exceed what
+    /// remains of that. Further requests are rejected.
     #[must_use]
     pub fn new(bytes_max: usize, waiting_bytes_max: usize, timeout: Duration) -> Memory {
         Memory(Rc::new(Shared {
@@ -138,13 +143,13 @@ impl Memory {
         }))
     }
 
-    /// How long a round takes; see [`Account::begin_round`].
+    /// The duration of a round; see [`Account::begin_round`].
     #[must_use]
     pub fn round(&self) -> Duration {
         self.0.round_time
     }
 
-    /// An account for a new connection.
+    /// Opens an account for a new connection.
     #[must_use]
     pub fn account(&self) -> Account {
         Account(Some(Rc::new(Client {
@@ -169,8 +174,7 @@ impl Shared {
         self.bytes_max.saturating_sub(self.used.get() + self.kept.get())
     }
 
-    /// Gives memory to waiting requests, in the order of the queue. If there is not enough for one, the next ones may
-    /// get it.
+    /// Grants memory to waiting requests in queue order, skipping those that do not fit.
     fn serve(&self) {
         self.kept.set(0);
         let (mut last, mut overtaken, mut least) = (Unbounded, 0, usize::MAX);
@@ -202,17 +206,15 @@ impl Shared {
 }
 
 impl Account {
-    /// The number of the connection on this core; 0 for the default account.
+    /// The connection's ID on this core, or 0 for the default account.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.0.as_ref().map_or(0, |client| client.number)
     }
 
-    /// Reserves `bytes` for the answer to a request, which itself has `request_bytes`. Waits for earlier requests of
-    /// this connection, and until the rule of this module allows it.
-    ///
-    /// # Errors
-    /// [`Status::TOO_MANY_REQUESTS`] if the waiting requests have too many bytes.
+    /// Reserves `bytes` for the response to a request of size `request_bytes`. Waits behind this
+    /// connection's earlier requests, and until the fairness rule allows it. Fails with
+    /// [`Status::TOO_MANY_REQUESTS`] if too many request bytes are already waiting.
     pub async fn hold(&self, bytes: usize, request_bytes: usize) -> Result<Held, Status> {
         let Some(client) = self.0.as_ref().filter(|_| bytes > 0) else {
             return Ok(Held::default());
@@ -224,28 +226,30 @@ impl Account {
         let (served, held) = oneshot::channel();
         let waiting = Waiting { bytes, since: Instant::now(), served };
         client.waiting.borrow_mut().insert(waits.number, waiting);
-        client.line_up();
+        client.requeue();
         Ok(held.await.expect("a request waits until it is served or dropped"))
     }
 
-    /// Called when events of a watch are being sent. They have memory of their own, but their client must receive them
-    /// as the parts of a backup.
+    /// Tracks watch events in flight. They use a separate memory pool, but have the same stall
+    /// timeout as a backup.
     #[must_use]
     pub fn sends_events(&self) -> Held {
         self.0.as_ref().map_or_else(Held::default, |client| Held::new(client, 0).sends_backup())
     }
 
-    /// Whether any answer is being sent.
+    /// Whether any response is in flight.
     #[must_use]
     pub fn is_sending(&self) -> bool {
         let Some(client) = &self.0 else { return false };
         client.sending.borrow().iter().any(|counts| *counts != Sending::NOTHING)
     }
 
-    /// Begins a new round. Returns whether the connection must be closed, because its client has received less than a
-    /// quarter of some answer for too long: for one round if another connection, which has reserved less memory, has
-    /// waited for a round; for six if any other one has; otherwise for sixty. Of a backup, which uses no memory, it may
-    /// always receive nothing for sixty rounds.
+    /// Starts a new round. Returns true if the connection must be closed because its client has
+    /// taken too long to receive a quarter of some response. The limit is:
+    ///
+    /// - 1 round, if a connection that holds less memory has waited for a round;
+    /// - 6 rounds, if any other connection has;
+    /// - 60 rounds otherwise, and always for a backup, which holds no memory.
     #[must_use]
     pub fn begin_round(&self) -> bool {
         let Some(client) = &self.0 else { return false };
@@ -255,7 +259,7 @@ impl Account {
         while sending.len() > 1 && sending.back() == Some(&Sending::NOTHING) {
             sending.pop_back();
         }
-        // The last part was received in the round that has ended, or before so many complete rounds.
+        // Convert the oldest occupied index to the number of full rounds without progress.
         let complete = |oldest: Option<usize>| oldest.map_or(0, |oldest| oldest as u32 - 1);
         let rounds = complete(sending.iter().rposition(|counts| counts.answers > 0));
         let backup_rounds = complete(sending.iter().rposition(|counts| counts.backups > 0));
@@ -273,25 +277,26 @@ impl Client {
         }
     }
 
-    /// Whether the first waiting request has waited for at least `rounds` rounds.
+    /// Whether the first waiting request is at least `rounds` rounds old.
     fn has_waited(&self, rounds: u32) -> bool {
         let waiting = self.waiting.borrow();
         let first = waiting.values().next();
         first.is_some_and(|first| first.since.elapsed() >= rounds * self.memory.round_time)
     }
 
-    /// After how many rounds without a quarter of an answer this connection is closed.
+    /// How many rounds without progress this connection is currently allowed.
     fn rounds_max(self: &Rc<Client>) -> u32 {
-        let large = self.memory.bytes_max / LARGE_PARTS;
+        let large = self.memory.bytes_max / LARGE_DIVISOR;
         let queue = self.memory.queue.borrow();
         let others = queue.values().take(OVERTAKEN_MAX).filter(|other| !Rc::ptr_eq(other, self));
-        let harmed = others.filter(|other| other.used.get() <= large && other.has_waited(1));
-        let rounds = harmed.map(|other| if other.used < self.used { 1 } else { ROUNDS_MAX });
+        let blocked = others.filter(|other| other.used.get() <= large && other.has_waited(1));
+        let rounds = blocked.map(|other| if other.used < self.used { 1 } else { ROUNDS_MAX });
         rounds.min().unwrap_or(PATIENT_ROUNDS_MAX)
     }
 
-    /// Gives this connection its place in the queue, after its first waiting request or its memory has changed.
-    fn line_up(self: &Rc<Client>) {
+    /// Updates this connection's queue position after its first waiter or its reservation has
+    /// changed.
+    fn requeue(self: &Rc<Client>) {
         let waiting = self.waiting.borrow();
         let place = waiting.first_key_value().map(|(&number, first)| {
             self.memory.least.update(|least| least.min(self.needs(first.bytes)));
@@ -311,7 +316,7 @@ impl Client {
         }
     }
 
-    /// Gives memory to the first waiting request, if there is enough. Otherwise returns what it needs.
+    /// Grants memory to the first waiting request, or returns how many free bytes it needs.
     fn serve_first(self: &Rc<Client>) -> Option<usize> {
         let mut waiting = self.waiting.borrow_mut();
         let first = waiting.first_entry().expect("this connection is in the queue");
@@ -322,20 +327,20 @@ impl Client {
         let Waiting { bytes, served, .. } = first.remove();
         drop(waiting);
         let held = Held::new(self, bytes);
-        self.line_up();
-        served.send(held).expect("a dropped request does not wait any more");
+        self.requeue();
+        served.send(held).expect("dropped requests leave the queue");
         None
     }
 }
 
-/// As all connections are connected with each other, this does not show them.
+/// Omits the shared state, which refers back to other connections.
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").field("used", &self.used).finish_non_exhaustive()
     }
 }
 
-/// Counts the bytes of a request that waits, and removes the request if it is dropped before it is served.
+/// Accounts for a waiting request's size, and dequeues the request if it is cancelled.
 struct Waits<'a> {
     client: &'a Rc<Client>,
     number: u64,
@@ -362,7 +367,7 @@ impl Drop for Waits<'_> {
         }
         let waited = client.waiting.borrow_mut().remove(&number);
         if waited.is_some() {
-            client.line_up();
+            client.requeue();
             client.memory.serve();
         }
     }
@@ -382,7 +387,8 @@ impl Held {
         held
     }
 
-    /// Changes the number of reserved bytes. It may exceed the limits, because an answer can be longer than expected.
+    /// Resizes the reservation. This may exceed the limits, since a response can be larger than
+    /// expected.
     fn resize(&mut self, bytes: usize) {
         let Some(client) = &self.client else { return };
         let before = std::mem::replace(&mut self.bytes, bytes);
@@ -390,13 +396,13 @@ impl Held {
             used.set(used.get() + bytes - before);
         }
         if bytes < before {
-            client.line_up();
+            client.requeue();
             client.memory.serve();
         }
     }
 
-    /// Grows the reservation to at least `bytes`, if the rule of this module allows that without waiting, and no other request
-    /// waits. Returns whether so much is reserved.
+    /// Grows the reservation to at least `bytes` if nobody is waiting and the fairness rule allows
+    /// it. Returns whether that much is now reserved.
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
         let Some(client) = self.client.as_ref().filter(|_| bytes > self.bytes) else { return true };
         let memory = &client.memory;
@@ -408,10 +414,8 @@ impl Held {
         fits
     }
 
-    /// Grows the reservation to at least `bytes`. It is released while this waits, so that two cannot wait for each other.
-    ///
-    /// # Errors
-    /// As [`Account::hold`].
+    /// Grows the reservation to at least `bytes`. To avoid deadlock, the old reservation is
+    /// released while waiting. Fails like [`Account::hold`].
     pub async fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
         if !self.try_grow_to(bytes) {
             let (account, before) = (Account(self.client.clone()), self.bytes);
@@ -421,7 +425,7 @@ impl Held {
         Ok(())
     }
 
-    /// Called when the answer is ready and is being sent. Sets its real length.
+    /// Resizes the reservation to the response's actual size and starts the stall timer.
     #[must_use]
     pub fn sends(mut self, bytes: usize) -> Held {
         self.resize(bytes);
@@ -429,15 +433,16 @@ impl Held {
         self
     }
 
-    /// Called when a backup is being sent. It keeps no memory reserved: only a few backups are sent at the same time, and
-    /// other requests of the connection must not wait for their end.
+    /// Starts the stall timer for a backup and releases the memory. Few backups run concurrently,
+    /// and the connection's other requests must not wait for one to finish.
     #[must_use]
     pub fn sends_backup(mut self) -> Held {
         self.is_patient = true;
         self.sends(0)
     }
 
-    /// Called when the client has received `bytes` more of the answer. A quarter of it is a part.
+    /// Records that the client has received `bytes` more. Each quarter of the response counts as
+    /// progress.
     pub fn received(&self, bytes: usize) {
         let received = self.received.get().saturating_add(bytes as u32);
         self.received.set(received);
@@ -447,7 +452,7 @@ impl Held {
         }
     }
 
-    /// Called when the client has received a part of the answer.
+    /// Records progress, which resets the stall timer.
     pub fn taken(&self) {
         let Some(client) = &self.client else { return };
         let round = client.round.get();

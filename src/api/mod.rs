@@ -1,19 +1,19 @@
-//! Implements etcd's services, one in each file. A method decodes and checks its request, asks the engine, and
-//! encodes the answer. The front does the framing.
+//! etcd's gRPC services, one per file. Each method decodes and validates its request, calls the
+//! engine, and encodes the response. Framing is left to the frontend.
 //!
 //! ```text
 //! kv lease watch auth cluster maintenance lock election health   the services
-//! request_queue  connects the calls with the engine              stream     the messages of a streaming call
-//! guard          identifies the user and checks permissions      tokens     the users of tokens
-//! check          checks that need no state                       sessions   random tokens
-//! quota          the quota of the store                          jwt        signed tokens
-//! status         the errors that clients get                     passwords  hashes passwords
-//! read_txn       transactions that only read                     backup     Maintenance.Snapshot
-//! long           ranges that are read in slices                  alarm      alarms that members raise
-//! memory         limits the memory for answers                   pages      /health /version …
-//! key_queue      the keys of locks and elections                 debug      /debug/…
-//! timing         the slowest requests                            wire       reads single fields of messages
-//! passing        calls that another cluster answers, while this one follows it
+//! request_queue  passes requests to the engine     stream     messages of a streaming call
+//! guard          authenticates and authorizes      tokens     maps tokens to users
+//! check          stateless request validation      sessions   random tokens
+//! quota          the storage quota                 jwt        signed tokens
+//! status         errors returned to clients        passwords  password hashing
+//! read_txn       read-only transactions            backup     Maintenance.Snapshot
+//! large_range    ranges that are read in slices    alarm      raises and clears alarms
+//! memory         bounds memory for responses       endpoints  /health /version …
+//! key_queue      wait queue for locks, elections   debug      /debug/…
+//! timing         records slow requests             wire       scans protobuf fields
+//! proxy          proxies calls from a standby to its source
 //! ```
 
 pub mod alarm;
@@ -83,13 +83,13 @@ use tokens::{Issuer, Tokens};
 
 pub use long::{LongResponse, Response};
 
-/// The version of cluster and storage: etcd's, without the patch level.
+/// The cluster and storage version reported to clients: etcd's, with the patch level zeroed.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
-/// What is known about the caller of a method.
+/// Per-call metadata about the client.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    /// The token, from the `token` metadata or the `Authorization` header.
+    /// From the `token` metadata or the `Authorization` header.
     pub token: Option<String>,
     /// Whether the call must fail if there is no leader (`hasleader: true`).
     pub requires_leader: bool,
@@ -97,36 +97,35 @@ pub struct Caller {
     pub client_api_version: Option<String>,
     /// Whether the call came through the JSON gateway.
     pub json: bool,
-    /// The common name of the client's certificate, with `--client-cert-auth`. It identifies the user of gRPC calls.
-    /// It is ignored for calls through the JSON gateway.
+    /// The client certificate's common name, with `--client-cert-auth`. It identifies the user in
+    /// gRPC calls, but is ignored in the JSON gateway.
     pub common_name: Option<Arc<str>>,
-    /// Memory for answers, shared by all calls of the connection.
+    /// Response memory, shared by all calls on the connection.
     pub memory: Account,
-    /// The address of the client; `None` for a Unix socket.
+    /// `None` for a Unix socket.
     pub client: Option<SocketAddr>,
-    /// When the request had arrived. Without it, it arrives when it is passed to the service.
+    /// When the request arrived. Defaults to the time it is passed to the service.
     pub arrived: Option<Instant>,
 }
 
 /// See [`Settings::sleep`].
 pub type Sleep = Pin<Box<dyn Future<Output = ()>>>;
 
-/// The form of a CPU profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProfileForm {
-    /// What `go tool pprof` reads.
+    /// The format that `go tool pprof` reads.
     Pprof,
-    /// A line for each stack.
+    /// One line per stack.
     Text,
 }
 
 /// See [`Settings::profile`].
 pub type Profiled = Pin<Box<dyn Future<Output = std::io::Result<Vec<u8>>>>>;
 
-/// A stream whose caller requires a leader ends when there was none for this many election timeouts.
+/// A stream that requires a leader fails after this many election timeouts without one.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// Settings and shared state of the member. The same on all cores.
+/// The member's configuration and shared state, identical on all cores.
 #[derive(Clone)]
 pub struct Settings {
     /// `--max-request-bytes`.
@@ -135,7 +134,6 @@ pub struct Settings {
     pub max_txn_ops: usize,
     /// `--advertise-client-urls`.
     pub client_urls: Vec<String>,
-    /// The current leader.
     pub leader: Arc<Leader>,
     /// `--election-timeout`.
     pub election: Duration,
@@ -143,44 +141,41 @@ pub struct Settings {
     pub sleep: fn(Duration) -> Sleep,
     /// `--quota-backend-bytes`; negative for no quota.
     pub quota_bytes: i64,
-    /// The used bytes of the store.
+    /// The store's size, for the quota.
     pub usage: Arc<Usage>,
-    /// The revisions that long reads keep readable.
+    /// Revisions that large reads have pinned against garbage collection.
     pub pins: Arc<Pins>,
-    /// Shortest time to live of a lease: 1.5 election timeouts, rounded up to seconds, as in etcd.
+    /// Minimum lease TTL: 1.5 election timeouts rounded up to whole seconds, as in etcd.
     pub min_lease_ttl_s: i64,
-    /// Issues and checks tokens, by `--auth-token`.
+    /// Issues and verifies tokens as configured by `--auth-token`.
     pub issuer: Arc<Issuer>,
-    /// Hashes passwords.
     pub passwords: Arc<Passwords>,
-    /// The metrics of all cores.
+    /// Per-core metrics.
     pub cores: Arc<[Arc<metrics::Core>]>,
-    /// `--warning-unary-request-duration`: a request that takes longer is logged.
+    /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,
-    /// Logs such a request.
     pub log_slow: fn(&SlowRequest),
-    /// The cluster that this one follows, with `--follow`.
+    /// The source cluster, if this cluster is a standby (`--follow`).
     pub source: Option<Arc<follow::Source>>,
     /// `--follow-reads local`.
     pub follow_reads_locally: bool,
-    /// Takes a CPU profile of the process for this time; `None` without `--enable-pprof`.
+    /// Profiles the process's CPU usage for the given duration. `None` without `--enable-pprof`.
     pub profile: Option<fn(Duration, ProfileForm) -> Profiled>,
 }
 
-/// The API of one core.
+/// One core's instance of the services.
 pub struct Api {
     settings: Settings,
     queue: Rc<RequestQueue>,
     /// Cache of valid tokens.
     tokens: Tokens,
-    /// Provides backups. Without it, `Snapshot` is not implemented.
+    /// Provides backups. If `None`, `Snapshot` returns `Unimplemented`.
     source: Option<Rc<dyn Source>>,
     metrics: Arc<metrics::Core>,
     noted: Cell<Noted>,
 }
 
 impl Api {
-    /// Creates the API of a core.
     #[must_use]
     pub fn new(
         settings: Settings,
@@ -192,16 +187,12 @@ impl Api {
         Rc::new(Api { settings, queue, tokens, source, metrics, noted: Cell::default() })
     }
 
-    /// See [`Settings`].
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Answers a unary call. Request and response are encoded messages.
-    ///
-    /// # Errors
-    /// The status for the client.
+    /// Serves a unary call. The request and the response are encoded protobuf messages.
     pub async fn unary(
         self: Rc<Api>,
         method: &'static Method,
@@ -240,7 +231,7 @@ impl Api {
         request: Bytes,
     ) -> Result<Response, Status> {
         let bytes = match method.name {
-            // These answers have all keys of a lease, all leases, and so on, of which there can be many.
+            // These responses can be large: they list all keys of a lease, all leases, and so on.
             "LeaseTimeToLive" | "LeaseLeases" | "UserList" | "RoleList" | "RoleGet" => {
                 ReadLimits::RANGE.bytes
             }
@@ -263,8 +254,8 @@ impl Api {
         answer.map(|message| Response::whole(message, held))
     }
 
-    /// Serves a streaming call until it ends, and ends `responses` with its status. The call also ends when the client
-    /// disconnects.
+    /// Serves a streaming call until it completes or the client disconnects, then closes
+    /// `responses` with the final status.
     pub async fn stream(
         self: Rc<Api>,
         method: &'static Method,
@@ -281,7 +272,7 @@ impl Api {
             return responses.end(Err(status));
         }
         let work = async {
-            // Waits for the token, so that the methods can call `identify`.
+            // Wait for the token to reach this member, so that the methods can use `identify`.
             self.identify_first(&caller).await;
             match (method.service, method.name) {
                 ("etcdserverpb.Watch", "Watch") => {
@@ -305,11 +296,11 @@ impl Api {
                 _ => Err(Status::unimplemented(method.name)),
             }
         };
-        let gone = async {
+        let disconnected = async {
             responses.closed().await;
             Ok(())
         };
-        let served = future::or(work, gone);
+        let served = future::or(work, disconnected);
         let end = match caller.requires_leader {
             true => future::or(served, self.leaderless()).await,
             false => served.await,
@@ -317,7 +308,7 @@ impl Api {
         responses.end(end);
     }
 
-    /// Refuses a caller that requires a leader if this member knows none.
+    /// Rejects a caller that requires a leader if this member knows of none.
     fn require_leader(&self, caller: &Caller) -> Result<(), Status> {
         match self.settings.leader.id() {
             None if caller.requires_leader => Err(Status::NO_LEADER),
@@ -325,7 +316,8 @@ impl Api {
         }
     }
 
-    /// Completes when there was no leader for [`LEADERLESS_TIMEOUTS`]. The client can try another member then.
+    /// Fails after [`LEADERLESS_TIMEOUTS`] without a leader, so that the client can try another
+    /// member.
     async fn leaderless(&self) -> Result<(), Status> {
         let mut timeouts = 0;
         while timeouts < LEADERLESS_TIMEOUTS {
@@ -335,21 +327,21 @@ impl Api {
         Err(Status::NO_LEADER)
     }
 
-    /// The current revision, confirmed by a quorum. When this returns, this member knows everything up to it.
+    /// Returns the current revision, confirmed by a quorum, once this member has applied it.
     async fn current(&self) -> Result<Revision, Status> {
         Ok(self.queue.ask(Permit::MEMBER, Request::ReadIndex).await?.revision)
     }
 
-    /// Runs a request whose answer has only a header.
+    /// Runs a request whose response consists of just a header.
     async fn done(&self, permit: Permit, request: Request) -> Result<ResponseHeader, Status> {
         let Answer { revision, reply: Reply::Done } = self.queue.ask(permit, request).await? else {
-            unreachable!("what is only done is answered as done")
+            unreachable!("expected Reply::Done")
         };
         Ok(self.queue.header(revision.0))
     }
 }
 
-/// Reads the request of a call that streams only its responses.
+/// Reads the single request of a server-streaming call.
 async fn only<M: Message + Default>(requests: &mut Requests) -> Result<M, Status> {
     match requests.next().await {
         Some(request) => decode_streamed(request?),
@@ -357,19 +349,19 @@ async fn only<M: Message + Default>(requests: &mut Requests) -> Result<M, Status
     }
 }
 
-/// Decodes the request of a unary call.
 fn decode<M: Message + Default>(request: Bytes) -> Result<M, Status> {
     M::decode(request).map_err(|error| malformed("grpc: error unmarshalling request", &error))
 }
 
-/// Decodes a message of a streaming call, for which grpc-go has another error text.
+/// Like [`decode`], but with the error text that grpc-go uses for streaming calls.
 fn decode_streamed<M: Message + Default>(request: Bytes) -> Result<M, Status> {
     let what = "grpc: failed to unmarshal the received message";
     M::decode(request).map_err(|error| malformed(what, &error))
 }
 
 fn malformed(what: &str, error: &prost::DecodeError) -> Status {
-    // Go has one text for invalid UTF-8 and one for all other errors. prost's errors differ only by their text.
+    // Go has one message for invalid UTF-8 and another for everything else. prost's errors can only
+    // be told apart by their text.
     let why = if error.to_string().contains("UTF-8") {
         "string field contains invalid UTF-8"
     } else {
@@ -378,7 +370,7 @@ fn malformed(what: &str, error: &prost::DecodeError) -> Status {
     Status { code: Code::Internal, message: format!("{what}: {why}").into() }
 }
 
-/// Encodes a message into a buffer of exactly its size.
+/// Encodes a message into an exactly sized buffer.
 fn encode(message: &impl Message) -> Bytes {
     let mut buffer = BytesMut::with_capacity(message.encoded_len());
     message.encode(&mut buffer).expect("a BytesMut grows");

@@ -1,5 +1,5 @@
-//! The pages `/health`, `/livez`, `/readyz` and `/version`, with etcd's names for the checks, and the pages below
-//! `/debug/`. The front serves them over HTTP.
+//! The `/health`, `/livez`, `/readyz` and `/version` endpoints, with etcd's check names. Also
+//! dispatches `/debug/`. The frontend serves them over HTTP.
 
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -19,21 +19,18 @@ use crate::release::Release;
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 pub(super) const JSON: &str = "application/json";
 
-/// A page.
+/// An endpoint's HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The HTTP status.
     pub status: u16,
-    /// The `Content-Type`.
     pub content_type: &'static str,
-    /// The content.
     pub body: Bytes,
 }
 
-/// A condition for a member to be live or ready.
+/// A liveness or readiness check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Check {
-    /// Only here. etcd has no such check, so it is shown only if it fails.
+    /// Specific to cored, so it is listed only when it fails.
     DiskWrite,
     DataCorruption,
     SerializableRead,
@@ -63,7 +60,7 @@ const READY: &[Check] = &[
 ];
 
 impl Api {
-    /// Returns the page at `path`; `None` if there is none.
+    /// Serves `path`. Returns `None` if there is no such endpoint.
     pub async fn page(self: Rc<Api>, path: String, query: String, caller: Caller) -> Option<Page> {
         match path.as_str() {
             "/health" => Some(self.health_page(&query).await),
@@ -83,8 +80,9 @@ impl Api {
                     Some(name) => vec![*all.iter().find(|check| check.name() == name)?],
                     None => {
                         let excluded: Vec<String> = values(&query, "exclude").collect();
-                        let stays = |check: &&Check| !excluded.iter().any(|x| x == check.name());
-                        all.iter().filter(stays).copied().collect()
+                        let is_included =
+                            |check: &&Check| !excluded.iter().any(|x| x == check.name());
+                        all.iter().filter(is_included).copied().collect()
                     }
                 };
                 let verbose = values(&query, "verbose").next().is_some();
@@ -93,7 +91,7 @@ impl Api {
         }
     }
 
-    /// Makes the page `/health`. As in etcd it checks alarms, then the leader, then a read.
+    /// Serves `/health`. Like etcd, checks alarms, then the leader, then a read.
     async fn health_page(&self, query: &str) -> Page {
         let serializable = values(query, "serializable").next().as_deref() == Some("true");
         let excluded: Vec<String> = values(query, "exclude").collect();
@@ -105,8 +103,8 @@ impl Api {
             Some(format!("ALARM {}", known.map_or("UNKNOWN", |known| known.as_str_name())))
         } else if !serializable && status.leader == 0 {
             Some("RAFT NO LEADER".to_owned())
-        } else if let Some(hangs) = self.disk_hangs().filter(|_| !serializable) {
-            Some(format!("DISK ERROR:{hangs}"))
+        } else if let Some(stall) = self.disk_hangs().filter(|_| !serializable) {
+            Some(format!("DISK ERROR:{stall}"))
         } else {
             let failed = self.read(serializable).await.err();
             failed.map(|status| format!("RANGE ERROR:{}", status.message))
@@ -133,9 +131,10 @@ impl Api {
     async fn checks_page(&self, root: &str, checks: &[Check], verbose: bool) -> Page {
         let (mut lines, mut status) = (String::new(), 200);
         for &check in checks {
-            // A member that has ended during a write may need a leader to read. A restart would not help.
-            let is_excused = root == "livez" && self.has_no_leader().await;
-            let result = if is_excused { Ok(()) } else { self.holds(check).await };
+            // A member that crashed mid-write may need a leader to read. Restarting it would not
+            // help.
+            let is_skipped = root == "livez" && self.has_no_leader().await;
+            let result = if is_skipped { Ok(()) } else { self.holds(check).await };
             if check == Check::DiskWrite && result.is_ok() {
                 continue;
             }
@@ -149,14 +148,15 @@ impl Api {
             };
             line.expect("a String grows");
             if check == Check::DiskWrite {
-                // Other checks could wait for the disk, longer than the client waits for the reason.
+                // The other checks could block on the disk until the client times out, hiding the
+                // reason.
                 break;
             }
         }
         let body = match (status, verbose) {
             (200, true) => lines + "ok\n",
             (200, false) => "ok\n".to_owned(),
-            // After a failure the list ends with an empty line.
+            // After a failure, the list is followed by an empty line.
             _ => lines + "\n",
         };
         Page { status, content_type: TEXT, body: body.into() }
@@ -164,7 +164,7 @@ impl Api {
 
     fn count(&self, root: &str, check: Check, holds: bool) {
         let at = metrics::CHECKS.iter().position(|known| *known == (root, check.name()));
-        let counts = &self.metrics.checks[at.expect("every check of a page is counted")];
+        let counts = &self.metrics.checks[at.expect("every check has a metric")];
         if holds { counts.success.add(1) } else { counts.error.add(1) }
     }
 
@@ -175,7 +175,7 @@ impl Api {
     async fn holds(&self, check: Check) -> Result<(), Status> {
         match check {
             Check::DiskWrite => match self.disk_hangs() {
-                Some(hangs) => Err(Status { code: Code::Unavailable, message: hangs.into() }),
+                Some(stall) => Err(Status { code: Code::Unavailable, message: stall.into() }),
                 None => Ok(()),
             },
             Check::SerializableRead => self.read(true).await,
@@ -199,12 +199,12 @@ impl Api {
         }
     }
 
-    /// If a write to the logs has not ended within an election timeout, returns a text that says so.
+    /// Returns an error message if a WAL write has been pending for an election timeout.
     pub(super) fn disk_hangs(&self) -> Option<String> {
         let took_ms = metrics::unfinished_write_ms(&self.settings.cores, self.queue.now_ms());
         let took = Duration::from_millis(took_ms);
         (took >= self.settings.election)
-            .then(|| format!("a write to the disk of this member has not ended for {took:.1?}"))
+            .then(|| format!("a disk write on this member has been stalled for {took:.1?}"))
     }
 
     async fn read(&self, serializable: bool) -> Result<(), Status> {
@@ -229,12 +229,12 @@ fn version_page(cluster: Release) -> Page {
     Page { status: 200, content_type: JSON, body: body.to_string().into() }
 }
 
-/// All texts that a parameter in a query string has as its values.
+/// Returns a query parameter's values, skipping those that are not UTF-8.
 pub fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = String> + 'a {
     decoded(query, name).filter_map(|value| String::from_utf8(value).ok())
 }
 
-/// All values of a parameter in a query string, decoded.
+/// Returns a query parameter's percent-decoded values.
 pub(super) fn decoded<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = Vec<u8>> + 'a {
     query.split('&').filter_map(move |pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -243,7 +243,8 @@ pub(super) fn decoded<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item =
     })
 }
 
-/// Decodes percent escapes and `+`. `None` for an invalid escape; Go ignores such parameters, too.
+/// Decodes percent escapes and `+`. Returns `None` for an invalid escape; Go also ignores such
+/// parameters.
 fn unescape(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -1,5 +1,5 @@
-//! A response that consists of encoded bytes and of rows that are read while it is sent. Its length is known in advance,
-//! and it needs little memory, however large it is.
+//! Assembles a response from encoded bytes and from rows that are read lazily while it is sent. Its
+//! length is known in advance, and it needs little memory regardless of size.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -16,10 +16,11 @@ use super::request_queue::RequestQueue;
 use super::status::Status;
 use crate::request::{LongRange, RangeReply};
 
-/// Rows that were read already stay in memory up to this size. A response up to this size is sent in one piece.
+/// Rows that were already read are buffered up to this size. Responses up to this size are sent in
+/// one chunk.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 
-/// The protobuf key of an embedded message.
+/// The protobuf field key of an embedded message.
 const fn field(number: u8) -> u8 {
     number << 3 | WireType::LengthDelimited as u8
 }
@@ -36,29 +37,29 @@ pub(super) const KVS: u8 = field(2);
 /// `DeleteRangeResponse.prev_kvs`.
 pub(super) const PREV_KVS: u8 = field(3);
 
-/// An encoded message, in the order in which it is sent.
+/// An encoded message, as a sequence of parts in wire order.
 #[derive(Default)]
 pub(super) struct Parts {
     parts: VecDeque<Part>,
     len_bytes: u64,
-    /// The part of `len_bytes` that is in memory.
+    /// How much of `len_bytes` is buffered in memory.
     kept_bytes: usize,
 }
 
 enum Part {
     Bytes(Bytes),
-    /// The rows of a range, as fields with this key.
+    /// A range's rows, to be encoded with this field key.
     Rows(u8, LongRange),
 }
 
 impl Parts {
-    /// A message that begins with these fields.
+    /// Starts a message with already encoded fields.
     pub(super) fn of(bytes: Bytes) -> Parts {
         let (len_bytes, kept_bytes) = (bytes.len() as u64, bytes.len());
         Parts { parts: [Part::Bytes(bytes)].into(), len_bytes, kept_bytes }
     }
 
-    /// The `RangeResponse` with these rows.
+    /// Builds the `RangeResponse` for `range`.
     pub(super) async fn range(
         queue: &Rc<RequestQueue>,
         header: Option<pb::ResponseHeader>,
@@ -73,12 +74,12 @@ impl Parts {
         Ok(response)
     }
 
-    /// Whether `bytes` more may stay in memory.
+    /// Whether `bytes` more can be buffered.
     pub(super) fn can_keep(&self, bytes: usize) -> bool {
         self.kept_bytes + bytes <= KEPT_BYTES_MAX
     }
 
-    /// Appends the rows of a range as fields with `key`. Reads them once, to learn their length.
+    /// Appends a range's rows with field key `key`. Reads them once to measure their size.
     pub(super) async fn add_rows(
         &mut self,
         queue: &Rc<RequestQueue>,
@@ -94,12 +95,13 @@ impl Parts {
         Ok(measured)
     }
 
-    /// Appends the response of an operation to a `TxnResponse`. `variant` is its key in `ResponseOp`.
+    /// Appends an operation's response to a `TxnResponse`. `variant` is its field key in
+    /// `ResponseOp`.
     pub(super) fn add_operation(&mut self, variant: u8, response: Parts) {
         self.append(response.embed(variant).embed(RESPONSES));
     }
 
-    /// This message as a field with `key`.
+    /// Wraps this message in a field with `key`.
     fn embed(self, key: u8) -> Parts {
         let mut prefix = BytesMut::new();
         prefix.put_u8(key);
@@ -115,10 +117,8 @@ impl Parts {
         self.kept_bytes += other.kept_bytes;
     }
 
-    /// Begins to send the message.
-    ///
-    /// # Errors
-    /// Those of the engine; [`Status::RESPONSE_TOO_LARGE`] if it exceeds the limit of gRPC.
+    /// Turns the parts into a response. Fails with [`Status::RESPONSE_TOO_LARGE`] if it exceeds
+    /// gRPC's limit.
     pub(super) async fn respond(
         self,
         queue: &Rc<RequestQueue>,
@@ -128,33 +128,33 @@ impl Parts {
         if len_bytes > MESSAGE_BYTES_MAX {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
-        let mut sending = Sending { queue: Rc::clone(queue), parts, rows: None, held };
+        let mut reader = Sending { queue: Rc::clone(queue), parts, rows: None, held };
         if len_bytes > KEPT_BYTES_MAX as u64 {
-            let pieces = stream::try_unfold(sending, |mut sending| async move {
-                Ok::<_, Status>(sending.next().await?.map(|piece| (piece, sending)))
+            let pieces = stream::try_unfold(reader, |mut reader| async move {
+                Ok::<_, Status>(reader.next().await?.map(|piece| (piece, reader)))
             });
             let len_bytes = len_bytes as u32;
             return Ok(Response::Long(LongResponse { len_bytes, pieces: Box::pin(pieces) }));
         }
         let mut message = BytesMut::with_capacity(len_bytes as usize);
-        while let Some(piece) = sending.next().await? {
+        while let Some(piece) = reader.next().await? {
             message.extend_from_slice(&piece);
         }
-        Ok(Response::whole(message.freeze(), sending.held))
+        Ok(Response::whole(message.freeze(), reader.held))
     }
 }
 
-/// A response that is being sent.
+/// Produces a response's chunks.
 struct Sending {
     queue: Rc<RequestQueue>,
     parts: VecDeque<Part>,
-    /// The rows that are being sent, and their key. They have the reserved memory meanwhile.
+    /// The rows being sent, and their field key. While set, they own the reservation.
     rows: Option<(u8, Rows)>,
     held: Held,
 }
 
 impl Sending {
-    /// Returns the next bytes of the response; `None` at its end.
+    /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some((key, rows)) = &mut self.rows {

@@ -1,15 +1,15 @@
-//! While this cluster follows another one, that cluster answers the calls of clients. So clients can move here before it
-//! takes over, and notice nothing of that:
+//! While this cluster is a standby, it proxies client calls to its source. Clients can therefore
+//! move here before the takeover, which is transparent to them:
 //!
 //! ```text
-//! a write that the source refuses, because this cluster is taking over    waits, and is then carried out here
-//! a read, if this cluster has taken over meanwhile                        is repeated here
-//! Lock and Campaign, which wait                                           go on here
-//! a stream                                                                ends; clients continue it with another one
+//! write rejected by the source during the takeover    waits, then runs here
+//! read that overlaps the takeover                     is retried here
+//! pending Lock or Campaign                            continues here
+//! stream                                              closes; the client reopens it
 //! ```
 //!
-//! What concerns members (`Cluster`, health) is answered here. So are serializable reads and watches, with
-//! `--follow-reads local`: then they go on if the other cluster is lost.
+//! The `Cluster` and health services are served locally. With `--follow-reads local`, so are
+//! serializable reads and watches, which then survive the loss of the source.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -28,19 +28,19 @@ use crate::follow::Source;
 use crate::request::{Error, ReadLimits, Request};
 use crate::txn::cost;
 
-/// Time between two attempts of a write that the source refuses.
+/// Delay before retrying a write that the source rejected.
 const AGAIN: Duration = Duration::from_millis(5);
 
-/// After so many attempts the client gets the error. Taking over takes less time.
+/// After this many attempts the client gets the error. A takeover completes sooner.
 const ATTEMPTS_MAX: usize = 2400;
 
 impl Api {
-    /// The cluster that this one follows now.
+    /// The source, if this cluster is still a standby.
     fn followed(&self) -> Option<&Source> {
         self.settings.source.as_deref().filter(|_| self.queue.follows())
     }
 
-    /// The cluster that answers this call, if it is not this one. `request` is empty for a streaming call.
+    /// Returns the source if this call must be proxied. `request` is empty for a streaming call.
     pub(super) fn source_for(
         &self,
         method: &Method,
@@ -53,21 +53,21 @@ impl Api {
         (!is_own).then_some(source)
     }
 
-    /// Whether a call only needs data that this member has, even if they are older than those of the source. Most tokens
-    /// are only known there.
+    /// Whether this member can serve the call from its own, possibly stale, data. It must also
+    /// recognize the caller, and most tokens are known only to the source.
     fn can_read(&self, method: &Method, caller: &Caller, request: &Bytes) -> bool {
         let request = request.clone();
-        let may_be_old = match method.name {
+        let may_be_stale = match method.name {
             "Watch" => true,
             "Range" => pb::RangeRequest::decode(request).is_ok_and(|range| range.serializable),
             "Txn" => pb::TxnRequest::decode(request).is_ok_and(|txn| cost::is_serializable(&txn)),
             _ => false,
         };
         let is_known = || matches!(self.identify(caller), Who::User(_));
-        may_be_old && (!self.queue.auth().is_enabled() || is_known())
+        may_be_stale && (!self.queue.auth().is_enabled() || is_known())
     }
 
-    /// Passes a unary call on. `None` if this cluster must answer it.
+    /// Proxies a unary call. Returns `None` if this cluster must serve it after all.
     pub(super) async fn pass(
         &self,
         source: &Source,
@@ -103,17 +103,17 @@ impl Api {
                         return None;
                     }
                 }
-                // An operator of a cluster whose source is lost must be able to log in.
+                // Operators must be able to authenticate even if the source is down.
                 Err(status)
                     if method.name == "Authenticate" && status.code == Code::Unavailable =>
                 {
                     return None;
                 }
                 answer => {
-                    // The source does not refuse changes of users while this cluster takes over.
-                    let is_unsure = is_read || changes_users(method);
-                    if is_unsure && answer.is_ok() {
-                        match self.still_follows().await {
+                    // The source still accepts user changes during a takeover.
+                    let needs_confirmation = is_read || changes_users(method);
+                    if needs_confirmation && answer.is_ok() {
+                        match self.confirm_standby().await {
                             Ok(true) => {}
                             Ok(false) => return None,
                             Err(status) => return Some(Err(status)),
@@ -126,12 +126,12 @@ impl Api {
         Some(Err(Status::CORRUPT))
     }
 
-    /// Whether this cluster followed when this function was called. Another member may have taken over without this one
-    /// knowing it, so the leader must confirm it.
-    async fn still_follows(&self) -> Result<bool, Status> {
+    /// Whether this cluster was still a standby at the time of the call. Another member may have
+    /// completed a takeover without this one knowing, so the leader must confirm.
+    async fn confirm_standby(&self) -> Result<bool, Status> {
         while self.queue.follows() && !self.queue.is_alone() {
             match self.queue.ask(Permit::MEMBER, Request::ReadIndex).await {
-                // This member has led until now. The next leader knows it.
+                // This member just lost leadership. Retry with the next leader.
                 Err(Error::LeaderChanged) => {}
                 confirmed => {
                     confirmed?;
@@ -142,7 +142,7 @@ impl Api {
         Ok(self.queue.follows())
     }
 
-    /// Passes the messages of a streaming call on, until this cluster takes over.
+    /// Proxies a streaming call until this cluster takes over.
     pub(super) async fn pass_stream(
         &self,
         source: &Source,
@@ -152,8 +152,8 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let (input, mut output) = source.stream(method, caller);
-        // The source goes on to renew leases that have ended here.
-        let is_unsure = matches!(method.name, "LeaseKeepAlive" | "RangeStream");
+        // After a takeover, the source would keep renewing leases that have expired here.
+        let needs_confirmation = matches!(method.name, "LeaseKeepAlive" | "RangeStream");
         let ask = async {
             while let Some(request) = requests.next().await {
                 if input.send(request?).await.is_err() {
@@ -166,7 +166,7 @@ impl Api {
         let answer = async {
             while let Some(message) = output.recv().await {
                 let message = message?;
-                if is_unsure && !self.still_follows().await? {
+                if needs_confirmation && !self.confirm_standby().await? {
                     return Err(Status::STOPPED);
                 }
                 responses.push(message);
@@ -180,14 +180,15 @@ impl Api {
             self.queue.followed().await;
             Err(Status::STOPPED)
         };
-        let gone = async {
+        let disconnected = async {
             responses.closed().await;
             Ok(())
         };
-        or(or(gone, taken_over), or(answer, ask)).await
+        or(or(disconnected, taken_over), or(answer, ask)).await
     }
 
-    /// Reads, as a client would, if another cluster answers. Without a token, that may be refused.
+    /// Probes the source with a read, if this cluster is a standby. A rejection for lack of a token
+    /// counts as success.
     pub(super) async fn read_at_source(
         &self,
         range: &pb::RangeRequest,
@@ -201,9 +202,10 @@ impl Api {
         })
     }
 
-    /// Accepts a caller whom this cluster refuses, if the followed one permits it this method, which has an empty
-    /// request. Tokens are those of that cluster. With `must_ask`, that one also decides about callers who are permitted
-    /// here, unless it is lost.
+    /// Accepts a caller that this cluster rejects if the source lets it call the given method,
+    /// which must take an empty request. This is needed because tokens are issued by the source.
+    /// With `must_ask`, the source also decides about callers permitted here, unless it is
+    /// unreachable.
     pub(super) async fn or_permitted_there(
         &self,
         caller: &Caller,
@@ -220,8 +222,8 @@ impl Api {
         }
     }
 
-    /// [`Api::or_permitted_there`] for the role root, which alone may list all users. If authentication is disabled here,
-    /// the source decides: it may have enabled authentication since its users were copied.
+    /// [`Api::or_permitted_there`] for the root role, the only one allowed to list users. If auth
+    /// is disabled here, the source decides: it may have enabled auth since its users were copied.
     pub(super) async fn check_root_there(
         &self,
         caller: &Caller,
@@ -237,12 +239,11 @@ fn method(service: &str, name: &str) -> &'static Method {
     &METHODS[cored_proto::index(service, name).expect("a method of the API")]
 }
 
-/// Whether a call changes users or roles.
 fn changes_users(method: &Method) -> bool {
     method.service == "etcdserverpb.Auth" && method.name != "Authenticate"
 }
 
-/// Whether a call changes no keys, so that it can be repeated.
+/// Whether a call is read-only and thus safe to retry.
 fn only_reads(method: &Method, request: &Bytes) -> bool {
     match method.name {
         "Range" | "LeaseTimeToLive" | "LeaseLeases" | "Leader" => true,
@@ -258,23 +259,27 @@ mod tests {
     use super::*;
     use crate::api::tests::double::World;
 
-    /// Another member has taken over while this one, which led, was paused.
+    /// Another member completed a takeover while this one, the leader, was paused.
     #[test]
-    fn a_replaced_leader_does_not_believe_that_it_follows() {
+    fn a_deposed_leader_does_not_assume_it_is_still_a_standby() {
         let World { api, queue, .. } = World::new();
         queue.set_alone(false);
         queue.set_follows(true);
         let mut cx = Context::from_waker(Waker::noop());
         let mut answer = |error, follows| {
-            let mut asked = pin!(api.still_follows());
-            assert!(asked.as_mut().poll(&mut cx).is_pending());
+            let mut confirmation = pin!(api.confirm_standby());
+            assert!(confirmation.as_mut().poll(&mut cx).is_pending());
             for (id, _) in queue.take().requests {
                 queue.deliver(id, Err(error));
             }
             queue.set_follows(follows);
-            asked.as_mut().poll(&mut cx)
+            confirmation.as_mut().poll(&mut cx)
         };
-        assert_eq!(answer(Error::LeaderChanged, true), Poll::Pending, "it asks the next leader");
+        assert_eq!(
+            answer(Error::LeaderChanged, true),
+            Poll::Pending,
+            "retries with the next leader"
+        );
         assert_eq!(answer(Error::Timeout, true), Poll::Ready(Err(Status::TIMEOUT)));
         assert_eq!(answer(Error::LeaderChanged, false), Poll::Ready(Ok(false)));
     }

@@ -1,8 +1,9 @@
-//! Hashes passwords with bcrypt. One hash intentionally takes about 50 ms of CPU time, so it is computed by separate
-//! threads and never on a core's executor. The queue is fair: addresses take turns, then the users who log in from an
-//! address, then the connections of a user. So many logins of one client delay each other, not those of others,
-//! whatever names it uses. Logins that wait with the same password are answered together: after a restart of a
-//! member, all its clients log in at once, often as one user.
+//! Hashes passwords with bcrypt. A hash deliberately takes about 50 ms of CPU, so it runs on
+//! dedicated threads, never on a core's executor.
+//!
+//! The queue is round-robin by address, then by user, then by connection. A client that floods it
+//! delays only itself, whatever user names it sends. Waiting jobs with the same password and hash
+//! are coalesced: after a restart, all clients authenticate simultaneously, often as one user.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
@@ -17,16 +18,16 @@ use super::status::{Code, Status};
 use crate::auth::Hash;
 use crate::turns::{Source, Turns};
 
-/// bcrypt ignores all further bytes of a password.
+/// bcrypt ignores any bytes beyond this.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Users whose names begin with the same bytes take turns as one.
+/// User names are truncated to this length for fair queueing.
 const USER_BYTES_MAX: usize = 64;
 
-/// Largest number of waiting jobs. One more, and the client with the most jobs loses one.
+/// Queue capacity. On overflow, the client with the most jobs loses one.
 const WAITING_MAX: usize = 10_000;
 
-/// The queue between all cores and the hashing threads.
+/// The job queue between the cores and the hashing threads.
 pub struct Passwords {
     cost: u32,
     waiting: Mutex<Waiting>,
@@ -37,7 +38,7 @@ pub struct Passwords {
 
 #[derive(Default)]
 struct Waiting {
-    /// By address, user and connection. The keys are in the order of arrival.
+    /// Grouped by address, user and connection, and keyed by arrival order.
     jobs: Turns<String, u64, Job>,
     next: u64,
 }
@@ -53,17 +54,18 @@ enum Work {
     Compare(Bytes),
 }
 
-/// The hash of a password; `None` if it cannot be hashed, or is not the one that it was compared with.
+/// The password's hash, or `None` if hashing failed or the comparison did not match.
 type Outcome = Result<Option<Hash>, Status>;
 
-/// The result of a job. The caller holds it as well; when the caller is gone, the job is skipped.
+/// A job's result slot, shared with the caller. The job is skipped if the caller has dropped it.
 #[derive(Default)]
 struct Done {
     outcome: Mutex<Option<Outcome>>,
     waker: AtomicWaker,
 }
 
-/// The part of a password that bcrypt uses. The rest, which can be long, must not stay in memory while a login waits.
+/// Truncates a password to the part that bcrypt uses, so that a huge one does not stay in memory
+/// while it is queued.
 #[must_use]
 pub fn significant(password: String) -> Vec<u8> {
     let mut bytes = password.into_bytes();
@@ -73,25 +75,23 @@ pub fn significant(password: String) -> Vec<u8> {
 }
 
 impl Passwords {
-    /// An empty queue. `cost` is bcrypt's cost: each step doubles the work.
+    /// `cost` is the bcrypt cost: each increment doubles the work.
     #[must_use]
     pub fn new(cost: u32) -> Passwords {
         let salts = RandomState::new();
         Passwords { cost, waiting: Mutex::default(), arrived: Condvar::new(), salts }
     }
 
-    /// A hash that no password has. The password of an unknown user is compared with it, so that the time of a login
-    /// does not tell which users exist. Each name has its own, because logins with the same password and hash are
-    /// answered together.
+    /// Returns a dummy hash to verify an unknown user's password against, so that timing does not
+    /// reveal which users exist. It differs by name, because jobs with the same password and hash
+    /// are coalesced.
     #[must_use]
     pub fn of_unknown(&self, user: &str) -> Bytes {
         format!("$2a${:02}${:016x}{:.<37}", self.cost, self.salts.hash_one(user), "").into()
     }
 
-    /// Hashes a new password. `user` is the one who sets it, from the address `client`.
-    ///
-    /// # Errors
-    /// The password is too long, or too many jobs wait.
+    /// Hashes a new password on behalf of `user` at address `client`. Fails if the password is too
+    /// long or the queue is full.
     pub async fn hash(
         &self,
         user: &str,
@@ -99,7 +99,7 @@ impl Passwords {
         password: String,
     ) -> Result<Hash, Status> {
         if password.len() > PASSWORD_BYTES_MAX {
-            // Go's text.
+            // Go's message.
             let text = "bcrypt: password length exceeds 72 bytes";
             return Err(Status::fixed(Code::Unknown, text));
         }
@@ -107,11 +107,8 @@ impl Passwords {
         Ok(hashed.expect("a password of this length can be hashed"))
     }
 
-    /// Whether `hash` is the hash of this password, of which only the [`significant`] part is needed. `user` logs in
-    /// from the address `client`.
-    ///
-    /// # Errors
-    /// Too many jobs wait.
+    /// Verifies the [`significant`] part of a password against `hash`, on behalf of `user` at
+    /// address `client`. Fails if the queue is full.
     pub async fn matches(
         &self,
         user: &str,
@@ -133,7 +130,7 @@ impl Passwords {
         let job = Job { password, work, done: Arc::clone(&done) };
         let refused = {
             let Waiting { jobs, next } =
-                &mut *self.waiting.lock().expect("a panic ends the process");
+                &mut *self.waiting.lock().expect("panics abort the process");
             *next += 1;
             jobs.add(&owners(user, client), *next, job);
             if jobs.len() > WAITING_MAX { jobs.take_excess() } else { None }
@@ -144,7 +141,7 @@ impl Passwords {
         self.arrived.notify_one();
         poll_fn(|cx| {
             done.waker.register(cx.waker());
-            match done.outcome.lock().expect("a panic ends the process").take() {
+            match done.outcome.lock().expect("panics abort the process").take() {
                 Some(outcome) => Poll::Ready(outcome),
                 None => Poll::Pending,
             }
@@ -152,20 +149,20 @@ impl Passwords {
         .await
     }
 
-    /// Runs the jobs of the queue for ever. Each hashing thread calls this.
+    /// The main loop of a hashing thread.
     pub fn work(&self) -> ! {
         loop {
             self.run_next();
         }
     }
 
-    /// Waits for a job, runs it, and answers all jobs that wait for the same.
+    /// Waits for a job and runs it, also completing all identical jobs in the queue.
     fn run_next(&self) {
-        let mut waiting = self.waiting.lock().expect("a panic ends the process");
+        let mut waiting = self.waiting.lock().expect("panics abort the process");
         let job = loop {
             match waiting.jobs.take_next() {
                 Some((_, job)) => break job,
-                None => waiting = self.arrived.wait(waiting).expect("a panic ends the process"),
+                None => waiting = self.arrived.wait(waiting).expect("panics abort the process"),
             }
         };
         drop(waiting);
@@ -174,7 +171,7 @@ impl Passwords {
         }
         let outcome = job.run(self.cost);
         let mut same = Vec::new();
-        let mut waiting = self.waiting.lock().expect("a panic ends the process");
+        let mut waiting = self.waiting.lock().expect("panics abort the process");
         waiting.jobs.extract(&|other| job.is_same(other), &mut same);
         drop(waiting);
         for job in same.iter().chain([&job]) {
@@ -183,7 +180,8 @@ impl Passwords {
     }
 }
 
-/// The owners of a job, the outermost first. A client chooses the name of the user, which can be long.
+/// A job's fair-queueing groups, outermost first. The user name is client-controlled, so it is
+/// truncated.
 fn owners(user: &str, client: Option<SocketAddr>) -> [String; 3] {
     let port = client.map(|client| client.port().to_string());
     [
@@ -195,7 +193,7 @@ fn owners(user: &str, client: Option<SocketAddr>) -> [String; 3] {
 
 impl Done {
     fn set(&self, outcome: Outcome) {
-        *self.outcome.lock().expect("a panic ends the process") = Some(outcome);
+        *self.outcome.lock().expect("panics abort the process") = Some(outcome);
         self.waker.wake();
     }
 }
@@ -218,8 +216,8 @@ impl Job {
         }
     }
 
-    /// Whether both compare the same password with the same hash. The time does not depend on the bytes of the
-    /// passwords. Two hashes of a password are never the same.
+    /// Whether both jobs compare the same password with the same hash, in time independent of the
+    /// password bytes. Hash jobs are never the same, since each gets its own salt.
     fn is_same(&self, other: &Job) -> bool {
         let (Work::Compare(hash), Work::Compare(others)) = (&self.work, &other.work) else {
             return false;
@@ -262,18 +260,18 @@ mod tests {
         };
         assert!(matches("secret", &hash) && !matches("Secret", &hash) && !matches("", &hash));
         assert!(!matches("secret", &Bytes::new()) && !matches("", &Bytes::new()));
-        // Made by Go's library.
+        // Generated by Go's library.
         let go =
             Bytes::from_static(b"$2a$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy");
         assert!(!matches("secret", &go));
         let long = "x".repeat(73);
         assert!(block_on(passwords.hash("root", None, long.clone())).is_err());
         let hash = block_on(passwords.hash("root", None, long[1..].to_owned())).expect("hashed").0;
-        assert!(matches(&long, &hash), "as in etcd, further bytes do not count");
+        assert!(matches(&long, &hash), "as in etcd, extra bytes are ignored");
     }
 
     #[test]
-    fn logins_with_the_same_password_are_answered_together() {
+    fn jobs_with_the_same_password_are_coalesced() {
         let passwords = Passwords::new(4);
         let hash = Bytes::from(bcrypt::hash("secret", 4).expect("a hash"));
         let login = |from, password: &str| {
@@ -287,13 +285,13 @@ mod tests {
         assert!(wrong.as_mut().poll(cx).is_pending());
         passwords.run_next();
         assert!(right.iter_mut().all(|login| login.as_mut().poll(cx) == Poll::Ready(Ok(true))));
-        assert!(wrong.as_mut().poll(cx).is_pending(), "another password has its own turn");
+        assert!(wrong.as_mut().poll(cx).is_pending(), "a different password is a separate job");
         passwords.run_next();
         assert_eq!(wrong.as_mut().poll(cx), Poll::Ready(Ok(false)));
         assert!(passwords.waiting.lock().expect("unlocked").jobs.is_empty());
     }
 
-    /// The addresses and users of `logins`, in the order in which they are answered.
+    /// Returns the addresses and users of `logins` in completion order.
     fn order(logins: &[(&str, &str)]) -> Vec<String> {
         let passwords = Passwords::new(4);
         let cx = &mut Context::from_waker(Waker::noop());
@@ -314,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_take_turns_then_users_then_connections() {
+    fn the_queue_is_fair_by_address_then_user_then_connection() {
         let logins = [
             ("[2001:db8::1]:1", "a"),
             ("[2001:db8::1]:1", "b"),
@@ -332,24 +330,24 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_user_has_an_own_hash_that_no_password_matches() {
+    fn each_unknown_user_gets_a_distinct_dummy_hash() {
         let passwords = Passwords::new(5);
         let [ann, bob] = ["ann", "bob"].map(|user| passwords.of_unknown(user));
         assert!(ann != bob && ann == passwords.of_unknown("ann"));
-        // Only a valid hash needs the time that a hash of this cost needs.
+        // The dummy must be well-formed, or verifying it would not take the usual time.
         let text = std::str::from_utf8(&ann).expect("ASCII");
         assert!(matches!(bcrypt::verify("", text), Ok(false)), "{text}");
     }
 
     #[test]
-    fn a_client_with_many_logins_keeps_no_other_out() {
+    fn a_flooding_client_does_not_lock_others_out() {
         let passwords = Passwords::new(4);
         let login =
             |from| Box::pin(passwords.matches("root", client(from), Vec::new(), Bytes::new()));
         let cx = &mut Context::from_waker(Waker::noop());
         let mut many: Vec<_> = (0..WAITING_MAX).map(|_| login("10.0.0.1:1")).collect();
         assert!(many.iter_mut().all(|login| login.as_mut().poll(cx).is_pending()));
-        assert!(login("10.0.0.1:2").as_mut().poll(cx).is_pending(), "it waits for its turn");
+        assert!(login("10.0.0.1:2").as_mut().poll(cx).is_pending(), "it is queued");
         let newest = many.last_mut().expect("many").as_mut().poll(cx);
         assert_eq!(newest, Poll::Ready(Err(Status::TOO_MANY_REQUESTS)));
     }

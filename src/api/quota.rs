@@ -1,7 +1,8 @@
-//! The quota of the store. As in etcd, it is checked before everything else. A request that would exceed it is
-//! refused. If nothing else is wrong with it, it also raises the alarm `NOSPACE`: in etcd, a client without any permission
-//! can stop all writes by that. While the alarm is raised, the engine refuses all writes that need space,
-//! whatever the usage is. An operator has to disarm it.
+//! The storage quota. As in etcd, it is checked before anything else, and a request that would
+//! exceed it is rejected. If the request is otherwise valid and permitted, it also raises the
+//! `NOSPACE` alarm. (In etcd even an unauthorized client can raise it, stopping all writes.) Until
+//! an operator clears the alarm, the engine rejects all writes that need space, regardless of
+//! usage.
 
 use cored_proto::etcdserverpb::AlarmType;
 
@@ -13,7 +14,7 @@ use super::status::Status;
 use crate::request::Request;
 
 impl Api {
-    /// Whether the quota has space for `cost_bytes`. A request without cost is always accepted.
+    /// Whether `cost_bytes` fit within the quota. A zero cost always fits.
     pub(super) fn has_space(&self, cost_bytes: u64) -> bool {
         let quota_bytes = self.settings.quota_bytes;
         let cost_bytes = i64::try_from(cost_bytes).unwrap_or(i64::MAX);
@@ -21,8 +22,8 @@ impl Api {
         quota_bytes < 0 || cost_bytes == 0 || wanted < quota_bytes
     }
 
-    /// The quota has no space for a write of `len_bytes`: raises the alarm if the write is valid and permitted. Returns
-    /// [`Status::NO_SPACE`].
+    /// Handles a write of `len_bytes` that exceeds the quota: raises the alarm if the write is
+    /// valid and permitted, and returns [`Status::NO_SPACE`].
     pub(super) async fn out_of_space(&self, who: &Who, write: Request, len_bytes: usize) -> Status {
         let checked = match &write {
             Request::Put(put) => check::put(put),
@@ -38,7 +39,7 @@ impl Api {
 
     pub(super) async fn raise_no_space(&self) {
         let (member, alarm) = (self.queue.identity().member_id, AlarmType::Nospace);
-        // After an error there is no leader. Then no writes are possible anyway.
+        // An error means there is no leader, in which case writes are impossible anyway.
         let _ = alarm::change(&self.queue, member, alarm, AlarmAction::Activate).await;
     }
 }
@@ -68,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_reach_the_quota_is_refused_and_raises_the_alarm() {
+    fn a_write_that_reaches_the_quota_is_rejected_and_raises_the_alarm() {
         let mut world = world(10_000);
         world.api.settings().usage.changed(0, 9_000);
         assert_eq!(put(&mut world, "a", 742), Ok(()), "9,999 bytes");
@@ -78,13 +79,13 @@ mod tests {
         let raised = pb::AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
         assert_eq!(alarms(&world), [raised]);
         world.api.settings().usage.changed(9_000, 0);
-        assert_eq!(put(&mut world, "a", 1), Err(Status::NO_SPACE), "until the alarm ends");
+        assert_eq!(put(&mut world, "a", 1), Err(Status::NO_SPACE), "until the alarm is cleared");
         world.model.alarms = Default::default();
         assert_eq!(put(&mut world, "a", 1), Ok(()));
     }
 
     #[test]
-    fn the_quota_is_looked_at_before_anything_that_is_wrong_with_a_request() {
+    fn the_quota_is_checked_before_request_validation() {
         let mut world = world(10_000);
         world.api.settings().usage.changed(0, 20_000);
         assert_eq!(put(&mut world, "", 1), Err(Status::NO_SPACE));
@@ -101,9 +102,9 @@ mod tests {
         assert_eq!(refused, Err(Status { code: Code::Unknown, ..Status::NO_SPACE }));
     }
 
-    /// Otherwise a client without any permission could stop all writes.
+    /// Otherwise an unauthorized client could stop all writes.
     #[test]
-    fn a_write_that_is_refused_anyway_raises_no_alarm() {
+    fn an_invalid_write_raises_no_alarm() {
         let mut world = world(10_000);
         world.api.settings().usage.changed(0, 20_000);
         assert_eq!(put(&mut world, "", 1), Err(Status::NO_SPACE));
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_grow_needs_no_room_and_without_a_quota_nothing_does() {
+    fn deletes_are_exempt_and_a_negative_quota_is_unlimited() {
         let mut full = world(10_000);
         full.api.settings().usage.changed(0, 20_000);
         let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn too_long_a_lease_is_refused_by_the_alarms_first() {
+    fn alarms_take_precedence_over_an_excessive_lease_ttl() {
         let mut world = world(-1);
         let grant = pb::LeaseGrantRequest { id: 1, ttl: i64::MAX };
         let path = "etcdserverpb.Lease/LeaseGrant";

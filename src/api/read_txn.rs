@@ -1,9 +1,11 @@
-//! Transactions that only read, if they have key ranges or are serializable. All compares and ranges are read at one
-//! revision. That gives the same answer as an evaluation in one step, but it needs no latches, and long ranges are read
-//! in slices. So even the longest answer needs little memory, and other clients are served in between. And a member
-//! without a leader can answer serializable transactions.
+//! Read-only transactions that contain key ranges or are serializable. All compares and ranges are
+//! read at one pinned revision. This is equivalent to evaluating them in one step, but needs no
+//! latches, and large ranges are read in slices. Even the largest response thus needs little memory
+//! and does not block other clients. It also lets a member serve serializable transactions without
+//! a leader.
 //!
-//! This file only fetches the rows. [`txn`] evaluates the compares and chooses the branch, as for all transactions.
+//! This file only fetches rows. As for all transactions, [`txn`] evaluates the compares and picks
+//! the branch.
 
 use std::sync::Arc;
 
@@ -23,8 +25,8 @@ use crate::order::Pin;
 use crate::request::{Error, LongRange, RangeReply, Reply, Request};
 use crate::txn::{self, Refusal, Verdict, Verdicts, cost};
 
-/// Whether a transaction is evaluated here: it only reads, and is serializable or names a range of several keys.
-/// Transactions with a negative revision are refused elsewhere.
+/// Whether this module handles the transaction: it is read-only, and is either serializable or
+/// contains a multi-key range. Negative revisions are rejected elsewhere.
 pub(super) fn is_read_here(txn: &pb::TxnRequest) -> bool {
     let ops = || txn.success.iter().chain(&txn.failure);
     let ranges = || ops().filter_map(|op| as_range(op.request.as_ref()?));
@@ -42,17 +44,14 @@ fn as_range(op: &Op) -> Option<&pb::RangeRequest> {
     }
 }
 
-/// The revision of a transaction, which stays readable.
+/// The pinned revision at which a transaction reads.
 struct At {
     revision: Revision,
     pin: Pin,
 }
 
 impl Api {
-    /// Answers a transaction that only reads and was checked.
-    ///
-    /// # Errors
-    /// Those of the engine; [`Status::RESPONSE_TOO_LARGE`].
+    /// Serves an already validated read-only transaction.
     pub(super) async fn read_txn(
         &self,
         permit: Permit,
@@ -68,12 +67,12 @@ impl Api {
             {
                 break parts;
             }
-            // A compaction has overtaken the transaction.
+            // The revision was compacted in the meantime. Retry.
         };
         parts.respond(&self.queue, held).await
     }
 
-    /// Evaluates the transaction; `None` if its revision was compacted meanwhile.
+    /// Evaluates the transaction. Returns `None` if its revision was compacted in the meantime.
     async fn read_at(
         &self,
         at: &At,
@@ -108,10 +107,11 @@ impl Api {
         Ok(Some(parts))
     }
 
-    /// Reads a range at the revision of the transaction, or at its own; `None` if the former was compacted.
+    /// Reads a range at its own revision, or else at the transaction's. Returns `None` if the
+    /// latter was compacted.
     async fn range_at(&self, at: &At, range: &pb::RangeRequest) -> Result<Option<Reply>, Status> {
         let revision = if range.revision == 0 { at.revision.0 } else { range.revision };
-        // The revision is confirmed already.
+        // The revision is already confirmed.
         let request = pb::RangeRequest { revision, serializable: true, ..range.clone() };
         match self.queue.ask(Permit::MEMBER, Request::Range(request)).await {
             Err(Error::Refused(Refusal::Compacted)) if range.revision == 0 => Ok(None),
@@ -119,7 +119,7 @@ impl Api {
         }
     }
 
-    /// Reads the rows of a compare; `None` if the revision was compacted.
+    /// Evaluates a compare over its rows. Returns `None` if the revision was compacted.
     async fn compare_at(
         &self,
         at: &At,
@@ -141,7 +141,7 @@ impl Api {
                 while rows.next().await?.is_some_and(|kvs| add(&kvs)) {}
                 *held = rows.into_held();
             }
-            Some(other) => unreachable!("{other:?} answers no range"),
+            Some(other) => unreachable!("unexpected reply to a range: {other:?}"),
         }
         Ok(Some(verdict))
     }
@@ -155,7 +155,7 @@ impl Api {
         parts: &mut Parts,
         held: &mut Held,
     ) -> Result<(), Status> {
-        // As in etcd, the headers of operations have only a revision.
+        // As in etcd, an operation's header contains only the revision.
         let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
         let response = match reply {
             Reply::Range(reply) if parts.can_keep(reply.kvs.len()) => {
@@ -166,7 +166,7 @@ impl Api {
                 Parts::range(&self.queue, header, rows, held).await?
             }
             Reply::LongRange(rows) => Parts::range(&self.queue, header, rows, held).await?,
-            other => unreachable!("{other:?} answers no range"),
+            other => unreachable!("unexpected reply to a range: {other:?}"),
         };
         parts.add_operation(RESPONSE_RANGE, response);
         Ok(())

@@ -1,6 +1,6 @@
-//! Connects the tasks of a core's clients with the core's engine. A task queues its request in the [`RequestQueue`] and
-//! waits. The drive loop takes all queued requests once a turn, and delivers the answers, which wakes the tasks. Each
-//! core has one queue, which only its own tasks use.
+//! Connects a core's client tasks to its engine. A task pushes a request onto the [`RequestQueue`]
+//! and waits. Once per turn, the drive loop takes all queued requests and delivers replies, waking
+//! the tasks. Each core has its own queue, which no other thread touches.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -21,34 +21,30 @@ use crate::release::ClusterVersion;
 use crate::request::{Answer, Error, Request, RequestId};
 use crate::watch::{StreamId, WatchInput};
 
-/// Largest number of requests without an answer, for each core. Further ones get the error "too many requests", as in
-/// etcd.
+/// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
 pub const IN_FLIGHT_MAX: usize = 50_000;
 
-/// The IDs of this member, for response headers.
+/// The IDs that go into response headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The ID of the cluster.
     pub cluster_id: u64,
-    /// The ID of this member.
     pub member_id: u64,
 }
 
-/// Everything that clients have queued between two turns.
+/// Everything that clients have queued since the last turn.
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// New requests, in order.
     pub requests: Vec<(RequestId, Request)>,
-    /// Inputs of watch streams, in order.
+    /// Watch stream inputs, in order.
     pub watch: Vec<(StreamId, WatchInput)>,
-    /// Requests that need no answer any more, because the client has disconnected or cancelled the call.
+    /// Requests whose client has disconnected or cancelled the call.
     pub abandoned: Vec<RequestId>,
-    /// Logins that the other members must learn.
+    /// Newly issued tokens to broadcast to the other members.
     pub logins: Vec<Login>,
 }
 
 impl Inbox {
-    /// Whether nothing is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let Inbox { requests, watch, abandoned, logins } = self;
@@ -56,21 +52,21 @@ impl Inbox {
     }
 }
 
-/// A request to the engine, for finding out why it was slow.
+/// Identifies an engine request, so that a slow call's latency can be broken down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
     /// Its [`RequestId::number`].
     pub number: u64,
-    /// The revision of the answer; `None` without an answer.
+    /// The reply's revision, or `None` if there is no successful reply yet.
     pub revision: Option<Revision>,
 }
 
-/// A request without an answer, or with one that its task has not read yet.
+/// An in-flight request, or one whose task has not read the reply yet.
 #[derive(Debug)]
 struct Slot {
     state: State,
-    /// Memory for the answer. It stays reserved until the engine has answered, even if the caller has gone. Otherwise
-    /// clients that send requests and disconnect could make the engine use any amount of memory.
+    /// Memory for the response. It stays reserved until the engine replies, even if the caller is
+    /// gone. Otherwise clients could exhaust memory by sending requests and disconnecting.
     held: Held,
 }
 
@@ -78,7 +74,7 @@ struct Slot {
 enum State {
     Waiting(Option<Waker>),
     Answered(Result<Answer, Error>),
-    /// The caller has gone.
+    /// The caller dropped its future.
     Abandoned,
 }
 
@@ -88,14 +84,14 @@ struct ResponseQueue {
     waker: Option<Waker>,
 }
 
-/// See [`RequestQueue::followed`].
+/// The future returned by [`RequestQueue::followed`].
 #[derive(Debug)]
-pub struct Followed<'a> {
+pub struct TakeoverFuture<'a> {
     queue: &'a RequestQueue,
     number: u64,
 }
 
-impl Future for Followed<'_> {
+impl Future for TakeoverFuture<'_> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -107,7 +103,7 @@ impl Future for Followed<'_> {
     }
 }
 
-impl Drop for Followed<'_> {
+impl Drop for TakeoverFuture<'_> {
     fn drop(&mut self) {
         self.queue.passed_on.borrow_mut().remove(&self.number);
     }
@@ -122,10 +118,10 @@ pub struct RequestQueue {
     turn_ended: Cell<Option<Instant>>,
     asked: Cell<Option<Asked>>,
     is_alone: Cell<bool>,
-    /// Users and roles, as the engine of this core knows them.
+    /// Users and roles, as seen by this core's engine.
     auth: RefCell<Arc<Store>>,
     version: Cell<ClusterVersion>,
-    /// Whether this cluster follows another one, and the calls that wait for the end of that, by number.
+    /// Whether this cluster is a standby, and the wakers of calls waiting for the takeover.
     follows: Cell<bool>,
     passed_on: RefCell<HashMap<u64, Waker>>,
     next: Cell<u64>,
@@ -133,14 +129,13 @@ pub struct RequestQueue {
     drive: RefCell<Option<Waker>>,
     slots: RefCell<foldhash::HashMap<RequestId, Slot>>,
     streams: RefCell<HashMap<StreamId, ResponseQueue>>,
-    /// Whether this core can serve clients. Before that, watch streams do not read their clients' requests.
+    /// Whether this core can serve clients. Until then, watch streams do not read requests.
     is_open: Cell<bool>,
-    /// Set when the member stops. All later requests get this error.
+    /// Set on shutdown. All later requests fail with this error.
     closed: Cell<Option<Error>>,
 }
 
 impl RequestQueue {
-    /// A queue without requests.
     #[must_use]
     pub fn new(identity: Identity) -> Rc<RequestQueue> {
         Rc::new(RequestQueue {
@@ -164,7 +159,6 @@ impl RequestQueue {
         })
     }
 
-    /// A response header for `revision`.
     #[must_use]
     pub fn header(&self, revision: i64) -> pb::ResponseHeader {
         pb::ResponseHeader {
@@ -175,55 +169,50 @@ impl RequestQueue {
         }
     }
 
-    /// The IDs of this member.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Users and roles, to keep them.
+    /// Like [`RequestQueue::auth`], but returns an owned snapshot.
     #[must_use]
     pub fn users(&self) -> Arc<Store> {
         Arc::clone(&self.auth.borrow())
     }
 
-    /// Users and roles.
+    /// Borrows the current users and roles.
     pub fn auth(&self) -> Ref<'_, Store> {
         Ref::map(self.auth.borrow(), |auth| &**auth)
     }
 
-    /// The version of the cluster, as the engine of this core knows it.
+    /// The cluster version, as seen by this core's engine.
     #[must_use]
     pub fn version(&self) -> ClusterVersion {
         self.version.get()
     }
 
-    /// The time of a monotonic clock in milliseconds. It may be 100 ms old.
+    /// Monotonic time in milliseconds. May be up to 100 ms stale.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.now_ms.get()
     }
 
-    /// Whether there has been no other member since this one started.
+    /// Whether this has been the only member ever since it started.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.is_alone.get()
     }
 
-    /// Sends a request to the engine and waits for the answer. Dropping the future abandons the request, which may
-    /// still be executed.
+    /// Sends a request to the engine and waits for the reply. Dropping the future abandons the
+    /// request, but it may still be executed.
     ///
-    /// # Errors
-    /// Those of the engine, and [`Error::TooManyRequests`] if [`IN_FLIGHT_MAX`] requests wait already.
+    /// Fails with [`Error::TooManyRequests`] if [`IN_FLIGHT_MAX`] requests are already in flight.
     pub async fn ask(&self, permit: Permit, request: Request) -> Result<Answer, Error> {
         self.ask_for(permit, request, Held::default()).await.map(|(answer, _)| answer)
     }
 
-    /// As [`RequestQueue::ask`], for a request that changes nothing and needs no leader: asks again when the leader has
-    /// changed.
-    ///
-    /// # Errors
-    /// As [`RequestQueue::ask`].
+    /// Like [`RequestQueue::ask`], but retries after a leader change. Only for requests that have
+    /// no side effects and need no leader.
     pub async fn ask_any_leader(&self, permit: Permit, request: Request) -> Result<Answer, Error> {
         loop {
             match self.ask(permit, request.clone()).await {
@@ -233,10 +222,7 @@ impl RequestQueue {
         }
     }
 
-    /// As [`RequestQueue::ask`], with reserved memory for the answer, which is returned with it.
-    ///
-    /// # Errors
-    /// As [`RequestQueue::ask`].
+    /// Like [`RequestQueue::ask`], but keeps `held` until the engine replies, then returns it.
     pub async fn ask_for(
         &self,
         permit: Permit,
@@ -250,14 +236,14 @@ impl RequestQueue {
             return Err(Error::TooManyRequests);
         }
         let id = RequestId { number: self.number(), permit };
-        // The slices of a long range say nothing about the range.
+        // A slice's timing says nothing about the large range it belongs to.
         let is_slice = matches!(request, Request::Slice(_));
         if !is_slice {
             self.asked.set(Some(Asked { number: id.number, revision: None }));
         }
         self.slots.borrow_mut().insert(id, Slot { state: State::Waiting(None), held });
         self.push(|inbox| inbox.requests.push((id, request)));
-        let _abandon = Abandon { queue: self, id };
+        let _abandon = AbandonGuard { queue: self, id };
         poll_fn(|cx| {
             let mut slots = self.slots.borrow_mut();
             let slot = slots.get_mut(&id).expect("a slot stays until it is read or abandoned");
@@ -277,7 +263,7 @@ impl RequestQueue {
         .await
     }
 
-    /// Sends a request to the engine without waiting for the answer: for cleaning up after a caller that has gone.
+    /// Sends a request without waiting for the reply. Used to clean up after a disconnected caller.
     pub fn tell(&self, request: Request) {
         if self.closed.get().is_none() {
             let id = RequestId::of_member(self.number());
@@ -285,7 +271,7 @@ impl RequestQueue {
         }
     }
 
-    /// Opens a watch stream of the client with this [number](super::memory::Account::number).
+    /// Opens a watch stream for the connection with this [ID](super::memory::Account::number).
     pub fn watch(self: &Rc<RequestQueue>, client: u64) -> WatchStream {
         let id = StreamId(self.number());
         self.streams.borrow_mut().insert(id, ResponseQueue::default());
@@ -293,7 +279,7 @@ impl RequestQueue {
         WatchStream { queue: Rc::clone(self), id }
     }
 
-    /// For the drive loop: ready if something is queued. Otherwise `waker` is woken when that happens.
+    /// For the drive loop: ready if anything is queued. Otherwise registers `waker`.
     pub fn poll_arrived(&self, waker: &Waker) -> Poll<()> {
         if !self.inbox.borrow().is_empty() {
             return Poll::Ready(());
@@ -302,18 +288,18 @@ impl RequestQueue {
         Poll::Pending
     }
 
-    /// For the drive loop: takes everything that is queued.
+    /// For the drive loop: drains the queue.
     #[must_use]
     pub fn take(&self) -> Inbox {
         self.inbox.take()
     }
 
-    /// Sends a login to all other members.
+    /// Broadcasts a newly issued token to the other members.
     pub fn announce(&self, login: Login) {
         self.push(|inbox| inbox.logins.push(login));
     }
 
-    /// For the drive loop: delivers an answer, if the caller still waits for it.
+    /// For the drive loop: delivers a reply, if the caller is still waiting.
     pub fn deliver(&self, id: RequestId, answer: Result<Answer, Error>) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&id) else { return };
@@ -323,13 +309,13 @@ impl RequestQueue {
                 slot.state = State::Answered(answer);
                 waker.into_iter().for_each(Waker::wake);
             }
-            // Only the first answer counts.
+            // The first reply wins.
             State::Answered(_) => {}
             State::Abandoned => drop(slots.remove(&id)),
         }
     }
 
-    /// For the drive loop: answers all waiting requests up to `upto` with `error`.
+    /// For the drive loop: fails all in-flight requests up to and including `upto`.
     pub fn fail(&self, upto: RequestId, error: Error) {
         let mut waiting: Vec<RequestId> = self.slots.borrow().keys().copied().collect();
         waiting.retain(|id| *id <= upto);
@@ -346,24 +332,24 @@ impl RequestQueue {
         }
     }
 
-    /// For the drive loop: the end of the newest turn, which is when its answers were ready.
+    /// For the drive loop: records when the latest turn finished and its replies became ready.
     pub fn set_turn_ended(&self, at: Instant) {
         self.turn_ended.set(Some(at));
     }
 
-    /// The end of the newest turn.
+    /// When the latest turn finished.
     #[must_use]
     pub fn turn_ended(&self) -> Option<Instant> {
         self.turn_ended.get()
     }
 
-    /// The request that was sent to the engine last. Called after each poll of a call, this tells which one is the
-    /// call's own.
+    /// Takes the engine request most recently sent or completed. Calling this after each poll of a
+    /// call reveals which request belongs to that call.
     pub fn take_asked(&self) -> Option<Asked> {
         self.asked.take()
     }
 
-    /// For the drive loop, once a turn: sets the time of [`RequestQueue::now_ms`].
+    /// For the drive loop: updates [`RequestQueue::now_ms`], once per turn.
     pub fn set_now(&self, now_ms: u64) {
         self.now_ms.set(now_ms);
     }
@@ -373,7 +359,7 @@ impl RequestQueue {
         self.is_alone.set(is_alone);
     }
 
-    /// For the drive loop: sets the users and roles that the engine knows, before it delivers answers.
+    /// For the drive loop: publishes the engine's users and roles. Call before delivering replies.
     pub fn set_auth(&self, auth: &Arc<Store>) {
         let mut known = self.auth.borrow_mut();
         if !Arc::ptr_eq(&known, auth) {
@@ -381,30 +367,30 @@ impl RequestQueue {
         }
     }
 
-    /// For the drive loop: sets the version of the cluster.
+    /// For the drive loop: sets [`RequestQueue::version`].
     pub fn set_version(&self, version: ClusterVersion) {
         self.version.set(version);
     }
 
-    /// Whether this cluster follows another one, which answers all calls.
+    /// Whether this cluster is a standby, which proxies calls to its source.
     #[must_use]
     pub fn follows(&self) -> bool {
         self.follows.get()
     }
 
-    /// For the drive loop: sets [`RequestQueue::follows`], before it delivers answers.
+    /// For the drive loop: sets [`RequestQueue::follows`]. Call before delivering replies.
     pub fn set_follows(&self, follows: bool) {
         if self.follows.replace(follows) != follows && !follows {
             self.passed_on.take().into_values().for_each(Waker::wake);
         }
     }
 
-    /// Completes when this cluster does not follow another one.
+    /// Completes once this cluster is not a standby.
     #[must_use]
-    pub fn followed(&self) -> Followed<'_> {
+    pub fn followed(&self) -> TakeoverFuture<'_> {
         let number = self.next.get();
         self.next.set(number + 1);
-        Followed { queue: self, number }
+        TakeoverFuture { queue: self, number }
     }
 
     /// The Raft term of lane 0.
@@ -413,12 +399,12 @@ impl RequestQueue {
         self.term.get()
     }
 
-    /// For the drive loop: sets the Raft term of response headers.
+    /// For the drive loop: sets the term for response headers.
     pub fn set_term(&self, term: u64) {
         self.term.set(term);
     }
 
-    /// For the drive loop: answers all waiting and all later requests with `error`.
+    /// For the drive loop: fails all in-flight and future requests with `error`.
     pub fn close(&self, error: Error) {
         self.closed.set(Some(error));
         let waiting: Vec<RequestId> = self.slots.borrow().keys().copied().collect();
@@ -426,7 +412,7 @@ impl RequestQueue {
         self.wake_streams();
     }
 
-    /// For the drive loop: this core can serve clients from now on.
+    /// For the drive loop: starts serving clients on this core.
     pub fn open(&self) {
         self.is_open.set(true);
         self.wake_streams();
@@ -448,7 +434,6 @@ impl RequestQueue {
             && self.inbox.borrow().is_empty()
     }
 
-    /// Number of requests without an answer.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.slots.borrow().len()
@@ -466,13 +451,13 @@ impl RequestQueue {
     }
 }
 
-/// Abandons a request if its future is dropped before the answer.
-struct Abandon<'a> {
+/// Abandons a request if its future is dropped before the reply.
+struct AbandonGuard<'a> {
     queue: &'a RequestQueue,
     id: RequestId,
 }
 
-impl Drop for Abandon<'_> {
+impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
         let mut slots = self.queue.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&self.id) else { return };
@@ -485,7 +470,7 @@ impl Drop for Abandon<'_> {
     }
 }
 
-/// A watch stream of a client. Dropping it ends its watches.
+/// A client's watch stream. Dropping it cancels its watches.
 #[derive(Debug)]
 pub struct WatchStream {
     queue: Rc<RequestQueue>,
@@ -493,37 +478,37 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
-    /// Whether the engine can process requests now. Otherwise the task that has called [`WatchStream::poll_next`] last
-    /// is woken when it can.
+    /// Whether the engine is ready for requests. If not, the last task to call
+    /// [`WatchStream::poll_next`] is woken when it is.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.queue.is_open.get()
     }
 
-    /// Tells the engine the user of the next request.
+    /// Sets the user for the next request.
     pub fn identify(&self, principal: Principal) {
         let input = (self.id, WatchInput::Identified(principal));
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Tells the client that its request for a watcher was refused, in the order of its requests.
+    /// Rejects a create request. This goes through the engine to keep responses in request order.
     pub fn refuse(&self, reason: String) {
         let input = (self.id, WatchInput::Refused(reason));
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Sends a message of the client to the engine.
+    /// Forwards a client message to the engine.
     pub fn send(&self, request: pb::WatchRequest) {
         let input = (self.id, WatchInput::Request(request));
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Returns the next encoded `WatchResponse`; `None` if the member stops.
+    /// Returns the next encoded `WatchResponse`, or `None` on shutdown.
     pub async fn next(&self) -> Option<Bytes> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// As [`WatchStream::next`], for use inside a `poll` function.
+    /// The polling form of [`WatchStream::next`].
     pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut streams = self.queue.streams.borrow_mut();
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");
@@ -537,7 +522,7 @@ impl WatchStream {
         }
     }
 
-    /// Tells the engine that the client has received responses of this many bytes.
+    /// Reports to the engine that the client has received `bytes` of responses.
     pub fn received(&self, bytes: usize) {
         let input = (self.id, WatchInput::Sent { bytes });
         self.queue.push(|inbox| inbox.watch.push(input));

@@ -1,9 +1,9 @@
-//! Simple tokens: random letters that identify a user. A token expires when it was not used for some minutes. All
-//! cores of this member share the tokens, and the member that issues a token sends it to all others. They are only in
-//! memory, so a member that restarts does not know earlier tokens. As in etcd, each member measures the time by itself.
+//! Simple tokens: random strings that identify a user and expire after some minutes without use.
+//! They are shared by all cores, and the issuing member broadcasts them to the others. They live
+//! only in memory, so a restart discards them. As in etcd, each member tracks expiry on its own.
 //!
-//! A client can use a token at another member before that member has received it. So a request with an unknown token
-//! waits for it for a moment, see [`Arrival`].
+//! A client may present a token to a member that has not received it yet, so a request with an
+//! unknown token waits briefly; see [`Arrival`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use crate::auth::Store;
 
-/// Letters of a token before the dot: 91 random bits.
+/// Number of letters before the dot, giving 91 random bits.
 const LETTERS: usize = 16;
 
-/// Largest number of requests that wait for a token. Further ones are refused at once, so that clients with invalid
-/// tokens need little memory.
+/// Maximum requests waiting for a token. Further ones are rejected immediately, which bounds the
+/// memory that clients with invalid tokens can use.
 const AWAITED_MAX: usize = 1000;
 
-/// Largest number of tokens of a user. A further one invalidates the oldest.
+/// Maximum tokens per user. Adding another evicts the oldest.
 const PER_USER_MAX: usize = 100_000;
 
 /// The valid tokens.
@@ -32,41 +32,40 @@ pub struct Sessions {
 #[derive(Default)]
 struct Open {
     sessions: HashMap<String, Session>,
-    /// The tokens of each user, the oldest first; some of them may have expired.
+    /// Each user's tokens, oldest first. Some may have expired.
     by_user: HashMap<Arc<str>, VecDeque<String>>,
-    /// When there are this many sessions, expired ones are removed.
+    /// Expired sessions are swept when the total reaches this number.
     sweep_at: usize,
-    /// Requests that wait for a token: the token and the request's waker, by a number of their own.
+    /// Requests waiting for a token, keyed by waiter ID.
     awaited: BTreeMap<u64, (String, Waker)>,
     next: u64,
 }
 
-/// One login.
+/// The state behind one token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// The user.
     pub user: Arc<str>,
-    /// The auth revision at the login.
+    /// The auth revision at which the user authenticated.
     pub since: u64,
     used_ms: u64,
 }
 
 impl Sessions {
-    /// No tokens yet. A token expires when it has not been used for `ttl`.
+    /// Tokens expire after `ttl` without use.
     #[must_use]
     pub fn new(ttl: Duration) -> Sessions {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         Sessions { ttl_ms, open: Mutex::default() }
     }
 
-    /// How long a core may cache that a token is valid. Uses in this time are not recorded here, so tokens are valid
-    /// for this time longer than `ttl`.
+    /// How long a core may cache a valid token. Cache hits are not recorded here, so tokens stay
+    /// valid for this much longer than `ttl`.
     #[must_use]
     pub fn grace_ms(&self) -> u64 {
         (self.ttl_ms / 8).min(1000)
     }
 
-    /// Adds a token of `user`, who has logged in at auth revision `since`.
+    /// Adds a token for `user`, who authenticated at auth revision `since`.
     pub fn add(&self, token: String, user: &str, since: u64, now_ms: u64) {
         let mut open = self.open();
         if open.sessions.len() >= open.sweep_at {
@@ -90,13 +89,13 @@ impl Sessions {
         open.sessions.insert(token, Session { user, since, used_ms: now_ms });
     }
 
-    /// Finds the session of a token, and records that the token was used.
+    /// Looks up a token's session and resets its idle timer.
     #[must_use]
     pub fn find(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Session> {
         let mut open = self.open();
         let session = open.sessions.get_mut(token)?;
         if auth.revision() < session.since {
-            // Another member has issued the token, and this one does not know the user yet.
+            // Another member issued the token, and this one does not know the user yet.
             return None;
         }
         if !self.counts(session, now_ms) || !auth.honours(&session.user, session.since) {
@@ -107,7 +106,7 @@ impl Sessions {
         Some(session.clone())
     }
 
-    /// Waits until another member has sent this token. `None` if it does not look like a token.
+    /// Waits for another member to send this token. Returns `None` if the token is malformed.
     #[must_use]
     pub fn arrival<'a>(&'a self, token: &'a str) -> Option<Arrival<'a>> {
         is_token(token).then_some(Arrival { sessions: self, token, number: None })
@@ -119,7 +118,7 @@ impl Sessions {
     }
 
     fn open(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().expect("a panic ends the process")
+        self.open.lock().expect("panics abort the process")
     }
 }
 
@@ -135,11 +134,11 @@ impl Open {
     }
 }
 
-/// Ready with `true` when the token is known, and with `false` if too many requests wait.
+/// Resolves to `true` once the token is known, or to `false` if too many requests are waiting.
 pub struct Arrival<'a> {
     sessions: &'a Sessions,
     token: &'a str,
-    /// In [`Open::awaited`].
+    /// This waiter's key in [`Open::awaited`].
     number: Option<u64>,
 }
 
@@ -170,7 +169,7 @@ impl Drop for Arrival<'_> {
     }
 }
 
-/// Whether a text has the form of [`token`].
+/// Whether `text` has the format that [`token`] generates.
 fn is_token(text: &str) -> bool {
     text.split_once('.').is_some_and(|(letters, number)| {
         letters.len() == LETTERS
@@ -179,21 +178,20 @@ fn is_token(text: &str) -> bool {
     })
 }
 
-/// Makes a token. The number after the dot is the revision; in etcd it is the log index.
+/// Generates a token. The number after the dot is the revision; etcd uses the log index.
 ///
-/// # Panics
-/// If the operating system provides no random numbers.
+/// Panics if the OS random source fails.
 #[must_use]
 pub fn token(revision: i64) -> String {
     const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let mut token = String::with_capacity(LETTERS + 21);
     while token.len() < LETTERS {
         let mut bytes = [0; 2 * LETTERS];
-        getrandom::fill(&mut bytes).expect("the operating system has random numbers");
-        // Larger bytes are skipped, because with them some letters would be more frequent.
-        let fair = bytes.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < 4 * 52);
+        getrandom::fill(&mut bytes).expect("the OS random source works");
+        // Skip larger bytes to avoid modulo bias.
+        let unbiased = bytes.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < 4 * 52);
         let missing = LETTERS - token.len();
-        token.extend(fair.take(missing).map(|byte| char::from(ALPHABET[byte % 52])));
+        token.extend(unbiased.take(missing).map(|byte| char::from(ALPHABET[byte % 52])));
     }
     token + "." + &revision.to_string()
 }
@@ -213,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_counts_as_long_as_it_is_used() {
+    fn a_token_stays_valid_while_it_is_used() {
         let (sessions, auth) = (Sessions::new(Duration::from_secs(300)), store(4, "x"));
         sessions.add("t".to_owned(), "ann", 4, 0);
         let found = |now_ms| sessions.find("t", &auth, now_ms).is_some();
@@ -223,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_with_the_password() {
+    fn a_password_change_invalidates_tokens() {
         let sessions = Sessions::new(Duration::from_secs(300));
         let mut auth = store(4, "x");
         sessions.add("t".to_owned(), "ann", 4, 0);
@@ -236,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_comes_before_its_user_counts_later() {
+    fn a_token_that_arrives_before_its_user_becomes_valid_later() {
         let sessions = Sessions::new(Duration::from_secs(300));
         sessions.add("t".to_owned(), "ann", 4, 0);
         assert!(sessions.find("t", &Store::default(), 0).is_none());
@@ -289,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_look_as_etcds() {
+    fn tokens_have_etcds_format() {
         let (one, two) = (token(39), token(39));
         let (letters, number) = one.split_once('.').expect("a dot");
         assert!(letters.len() == 16 && letters.bytes().all(|byte| byte.is_ascii_alphabetic()));

@@ -1,8 +1,8 @@
-//! Sorts a range of any size in bounded memory, by reading it repeatedly at its pinned revision.
+//! Sorts a range of any size in bounded memory by rereading it at its pinned revision.
 //!
-//! A first pass divides the range into chunks of about 1 MiB, and records the first row of each in the requested order.
-//! Each further pass fills a window with the rows that follow those already returned. It visits the chunks in the order
-//! of their first rows, and stops at the first one that cannot contribute:
+//! The first pass splits the range into chunks of about 1 MiB and records each chunk's first row in
+//! sort order. Each later pass fills a window with the next rows to return. It visits the chunks in
+//! order of their first rows, and stops at the first one that cannot contribute:
 //!
 //! ```text
 //! chunks, in key order   [5 9]  [1 3]  [2 8]      a window of 2 rows
@@ -11,8 +11,9 @@
 //! pass 3                   x      x      x        8 9     [1 3] is found empty, and dropped
 //! ```
 //!
-//! If the order follows or reverses that of the keys, each chunk is visited about three times, whatever the size of the
-//! range. In a random order each pass visits all chunks, but copies only candidates for the window.
+//! If the sort order matches or reverses the key order, each chunk is visited about three times,
+//! regardless of the range's size. For a random order, every pass visits all chunks but copies only
+//! candidates for the window.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,31 +28,31 @@ use crate::request::{Between, Error, SliceOutput};
 use crate::shard::{SLICE_BYTES, encode_kvs};
 use crate::txn::{ROW_BYTES, RowOrder, row_bytes, version_of};
 
-/// The window has this size even if no further memory is free. The caller reserves it. Small in tests.
+/// Guaranteed window size, reserved by the caller. Small in tests.
 pub(super) const WINDOW_BYTES_MIN: usize = if cfg!(test) { 256 << 10 } else { 4 << 20 };
 
 /// The window grows to this size while memory is free. Small in tests.
 const WINDOW_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
-/// Memory for the list of chunks, which suffices for about 5 GB of rows with short keys. The last chunk has all the rest of
-/// the range, which costs only time. Small in tests.
+/// Memory limit for the chunk index, enough for about 5 GB of rows with short keys. Beyond that,
+/// the last chunk covers the rest of the range, which only costs time. Small in tests.
 const CHUNKS_BYTES_MAX: usize = if cfg!(test) { 100 << 10 } else { 2 << 20 };
 
-/// The rows of a sorted range that were not returned yet.
+/// The rows of a sorted range that have not been returned yet.
 #[derive(Clone)]
 pub(super) struct Sorter {
     order: RowOrder,
-    /// The chunks that may have such rows, by their first row.
+    /// Chunks that may still have rows, keyed by their first row.
     chunks: BTreeMap<Row, KeyRange>,
-    /// The next rows.
+    /// The next rows to return.
     window: BTreeSet<Row>,
-    /// The last row that was in the window.
+    /// The last row of the latest window.
     last: Option<KeyValue>,
-    /// Number of rows of the response that follow `last`.
+    /// Rows left to return after `last`.
     rows_left: usize,
 }
 
-/// A row that is ordered as the client requested.
+/// A row whose `Ord` is the requested sort order.
 #[derive(Clone)]
 struct Row {
     kv: KeyValue,
@@ -59,10 +60,8 @@ struct Row {
 }
 
 impl Sorter {
-    /// Makes the first pass over `keys`, to return at most `limit` rows. `rows_bytes` of the result ignores `limit`.
-    ///
-    /// # Errors
-    /// As [`Reader::slice`].
+    /// Runs the first pass over `keys`, preparing to return at most `limit` rows. The result's
+    /// `rows_bytes` ignores `limit`.
     pub(super) async fn new(
         reader: &mut Reader,
         keys: KeyRange,
@@ -71,7 +70,7 @@ impl Sorter {
         let order = RowOrder::of(reader.request());
         let (mut count, mut rows, mut rows_bytes) = (0, 0, 0);
         let (mut chunks, mut chunks_bytes) = (BTreeMap::new(), 0);
-        // The first row and the first key of the chunk that is being read.
+        // The current chunk's first row and start key.
         let mut chunk: Option<(Row, Vec<u8>)> = None;
         let mut rest = Some(keys.clone());
         while let Some(start) = rest.as_ref().map(|rest| rest.start.clone()) {
@@ -99,10 +98,7 @@ impl Sorter {
         Ok((sorter, Measured { count, more: rows > limit, rows_bytes }))
     }
 
-    /// Returns the next rows, as encoded `kvs` fields; `None` after the last.
-    ///
-    /// # Errors
-    /// As [`Reader::slice`].
+    /// Returns the next rows as encoded `kvs` fields, or `None` at the end.
     pub(super) async fn next(&mut self, reader: &mut Reader) -> Result<Option<BytesMut>, Status> {
         if self.window.is_empty() {
             if self.rows_left == 0 {
@@ -110,7 +106,7 @@ impl Sorter {
             }
             self.fill_window(reader).await?;
         } else {
-            // A fast client must not get the whole window in one turn.
+            // Don't let a fast client drain the whole window in one turn.
             futures_lite::future::yield_now().await;
         }
         reader.held.taken();
@@ -126,7 +122,7 @@ impl Sorter {
         Ok(Some(kvs))
     }
 
-    /// Makes one pass. The window gets at least one row, however large that is.
+    /// Runs one pass. The window gets at least one row, however large.
     async fn fill_window(&mut self, reader: &mut Reader) -> Result<(), Status> {
         let (mut bytes, mut bytes_max) = (0, WINDOW_BYTES_MIN);
         // The first row that is known not to fit.
@@ -165,7 +161,7 @@ impl Sorter {
         for first in &finished {
             self.chunks.remove(first);
         }
-        // The first pass has counted the rows, and a pinned revision does not change.
+        // There must be a row: the first pass counted them, and a pinned revision does not change.
         let last = self.window.last().ok_or(Error::Corrupt)?;
         self.last = Some(last.kv.clone());
         self.rows_left -= self.window.len();

@@ -1,5 +1,6 @@
-//! The queues of a streaming call, between the front and a handler: one for the client's messages, one for the
-//! responses. They have encoded protobuf messages and connect two tasks of one core. The front does the framing.
+//! The queues between the frontend and a streaming call's handler: one for client messages and one
+//! for responses. Each carries encoded protobuf messages between two tasks on one core. Framing is
+//! left to the frontend.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,14 +12,14 @@ use bytes::Bytes;
 
 use super::status::Status;
 
-/// [`Responses::ready`] waits while the queue has more bytes than this.
+/// Backpressure threshold for [`Responses::ready`].
 pub const WAITING_BYTES_MAX: usize = 256 << 10;
 
-/// An empty queue keeps memory for this many messages.
+/// Capacity that an empty queue retains.
 const KEPT_MESSAGES: usize = 64;
 
-/// Size of a message for this limit, with the memory of the queue entry. A queue that is full doubles its memory, so half
-/// of its entries can be unused.
+/// A message's size including its queue slot. The slot counts twice because a `VecDeque` grows by
+/// doubling.
 fn cost_bytes(message: &Bytes) -> usize {
     2 * size_of::<Bytes>() + message.len()
 }
@@ -27,18 +28,18 @@ fn cost_bytes(message: &Bytes) -> usize {
 struct Shared {
     queue: VecDeque<Bytes>,
     bytes: usize,
-    /// Set when the producer has ended the stream; `Ok` for success.
+    /// The final status, set when the producer finishes the stream.
     end: Option<Result<(), Status>>,
     /// The consumer was dropped.
     closed: bool,
-    /// The producer waits in [`Responses::emptied`].
+    /// The producer is waiting in [`Responses::emptied`].
     waits_for_last: bool,
     consumer: Option<Waker>,
     producer: Option<Waker>,
 }
 
 impl Shared {
-    /// Called for each message that is removed from the queue.
+    /// Accounts for a message that was dequeued.
     fn took(&mut self, message: &Bytes) {
         self.bytes -= cost_bytes(message);
         if self.queue.is_empty() {
@@ -62,25 +63,26 @@ impl Shared {
     }
 }
 
-/// Makes a queue. Returns its writing and its reading end.
+/// Creates a queue and returns its `(writer, reader)`.
 #[must_use]
 pub fn pair() -> (Responses, Requests) {
     let shared = Rc::new(RefCell::new(Shared::default()));
     (Responses(Rc::clone(&shared)), Requests(shared))
 }
 
-/// The reading end of a queue. A handler reads the client's messages from it, the front the handler's responses.
+/// A queue's reader. Handlers read client messages from one, and the frontend reads responses from
+/// another.
 #[derive(Debug)]
 pub struct Requests(Rc<RefCell<Shared>>);
 
 impl Requests {
-    /// Returns the next message; `None` if the stream has ended with success.
+    /// Returns the next message, or `None` once the stream has finished successfully.
     pub async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Waits for the next message and returns all that have arrived, at most `most`. Empty if the stream has ended with
-    /// success.
+    /// Waits for a message, then returns up to `most` of those available. Empty if the stream has
+    /// finished successfully.
     pub async fn next_some(&mut self, most: usize) -> Result<Vec<Bytes>, Status> {
         let Some(first) = self.next().await else { return Ok(Vec::new()) };
         let mut messages = vec![first?];
@@ -94,13 +96,13 @@ impl Requests {
         Ok(messages)
     }
 
-    /// Whether the producer waits until its last message has been sent, because it releases memory then.
+    /// Whether the producer is waiting for its last message to be sent before it releases memory.
     #[must_use]
     pub fn is_last_awaited(&self) -> bool {
         self.0.borrow().waits_for_last
     }
 
-    /// As [`Requests::next`], for use inside a `poll` function.
+    /// The polling form of [`Requests::next`].
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let mut shared = self.0.borrow_mut();
         if let Some(message) = shared.queue.pop_front() {
@@ -130,12 +132,12 @@ impl Drop for Requests {
     }
 }
 
-/// The writing end of a queue.
+/// A queue's writer.
 #[derive(Debug)]
 pub struct Responses(Rc<RefCell<Shared>>);
 
 impl Responses {
-    /// Queues a message. It never waits: a producer of many messages must wait for [`Responses::ready`].
+    /// Queues a message without blocking. For backpressure, await [`Responses::ready`].
     pub fn push(&self, message: Bytes) {
         let mut shared = self.0.borrow_mut();
         if !shared.closed {
@@ -145,13 +147,13 @@ impl Responses {
         }
     }
 
-    /// Waits until the queue has at most [`WAITING_BYTES_MAX`], or the reader was dropped. Returns whether there
-    /// still is a reader.
+    /// Waits until at most [`WAITING_BYTES_MAX`] are queued. Returns false if the reader was
+    /// dropped.
     pub async fn ready(&self) -> bool {
         poll_fn(|cx| self.poll_ready(cx)).await
     }
 
-    /// As [`Responses::ready`], for use inside a `poll` function.
+    /// The polling form of [`Responses::ready`].
     pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut shared = self.0.borrow_mut();
         if shared.closed || shared.bytes <= WAITING_BYTES_MAX {
@@ -167,15 +169,15 @@ impl Responses {
         self.0.borrow().queue.is_empty()
     }
 
-    /// Waits until the reader was dropped. Must not be used at the same time as [`Responses::ready`] by another task,
-    /// because there is only one waker.
+    /// Waits until the reader is dropped. There is only one waker, so another task must not await
+    /// [`Responses::ready`] concurrently.
     pub async fn closed(&self) {
         self.until(|shared| shared.closed).await;
     }
 
-    /// Waits until the reader has taken all messages, or was dropped. Call it only after the last message: the front
-    /// does not continue this task before that message has been sent. The same restriction applies as for
-    /// [`Responses::closed`].
+    /// Waits until the reader has taken all messages or is dropped. Call this only after the last
+    /// message: the frontend does not resume this task until that message has been sent. Shares its
+    /// waker like [`Responses::closed`].
     pub async fn emptied(&self) {
         self.0.borrow_mut().waits_for_last = true;
         self.until(|shared| shared.closed || shared.queue.is_empty()).await;
@@ -193,8 +195,8 @@ impl Responses {
         .await;
     }
 
-    /// Ends the stream with success or with a status. Only the first call counts. Dropping the writing end without a
-    /// call ends the stream with success.
+    /// Finishes the stream with the given status. The first call wins. Dropping the writer finishes
+    /// it with success.
     pub fn end(&self, end: Result<(), Status>) {
         let mut shared = self.0.borrow_mut();
         shared.end.get_or_insert(end);

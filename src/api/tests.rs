@@ -20,7 +20,7 @@ use crate::request::{Error, ReadLimits, Request};
 use crate::txn::Refusal;
 use double::{IDENTITY, Stream, TERM, World, settings};
 
-/// The header of an answer at this revision.
+/// The expected response header at `revision`.
 pub fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
         cluster_id: IDENTITY.cluster_id,
@@ -30,7 +30,7 @@ pub fn header(revision: i64) -> Option<pb::ResponseHeader> {
     })
 }
 
-/// A world with these leases.
+/// A world in which these leases have been granted.
 pub fn with_leases(ids: &[i64]) -> World {
     let mut world = World::new();
     for &id in ids {
@@ -46,9 +46,8 @@ fn put(world: &mut World, key: &str, lease: i64) {
     let _: pb::PutResponse = world.call("etcdserverpb.KV/Put", &put).expect("puts");
 }
 
-/// All errors of the engine, with the status that clients must get.
 #[test]
-fn the_engines_errors_have_etcds_codes_and_texts() {
+fn engine_errors_have_etcds_codes_and_messages() {
     let cases = [
         (Error::Refused(Refusal::KeyNotFound), Code::InvalidArgument, "etcdserver: key not found"),
         (
@@ -86,9 +85,9 @@ fn the_engines_errors_have_etcds_codes_and_texts() {
     }
 }
 
-/// The texts of the errors of `check`, whose own tests only use the constants.
+/// Pins the messages of the errors from `check`, whose own tests only compare constants.
 #[test]
-fn the_checks_have_etcds_codes_and_texts() {
+fn validation_errors_have_etcds_codes_and_messages() {
     let invalid = [
         (Status::EMPTY_KEY, "etcdserver: key is not provided"),
         (Status::KEY_NOT_FOUND, "etcdserver: key not found"),
@@ -112,7 +111,7 @@ fn the_checks_have_etcds_codes_and_texts() {
 }
 
 #[test]
-fn a_cluster_can_only_go_back_to_the_release_before_its_version() {
+fn a_cluster_can_only_downgrade_to_the_previous_release() {
     let mut world = World::new();
     let mut downgrade = |action: i32, version: &str| {
         let request = pb::DowngradeRequest { action, version: version.to_owned() };
@@ -150,7 +149,7 @@ fn clients_can_neither_raise_nor_clear_internal_alarms() {
 }
 
 #[test]
-fn a_member_that_is_changed_must_exist() {
+fn updating_an_unknown_member_fails() {
     let mut world = World::new();
     let mut update = |id, url: &str| {
         let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![url.to_owned()] };
@@ -162,7 +161,7 @@ fn a_member_that_is_changed_must_exist() {
 }
 
 #[test]
-fn what_is_not_served_yet_says_so() {
+fn snapshot_is_unimplemented_without_a_backup_source() {
     let mut world = World::new();
     let mut stream = world.open("etcdserverpb.Maintenance/Snapshot", Caller::default());
     world.send(&stream, &pb::SnapshotRequest::default());
@@ -171,7 +170,7 @@ fn what_is_not_served_yet_says_so() {
 }
 
 #[test]
-fn every_method_answers_garbage_with_an_error() {
+fn every_method_rejects_malformed_requests() {
     for method in cored_proto::METHODS {
         let path = format!("{}/{}", method.service, method.name);
         if method.kind == cored_proto::Kind::Unary {
@@ -189,7 +188,7 @@ fn every_method_answers_garbage_with_an_error() {
 }
 
 #[test]
-fn the_one_member_is_listed() {
+fn a_single_member_is_listed() {
     let mut world = World::new();
     let path = "etcdserverpb.Cluster/MemberList";
     let list = |world: &mut World, linearizable| {
@@ -208,10 +207,10 @@ fn the_one_member_is_listed() {
 }
 
 #[test]
-fn the_status_tells_version_sizes_and_leader() {
+fn status_reports_version_sizes_and_leader() {
     let mut world = World::new();
     let path = "etcdserverpb.Maintenance/Status";
-    let status: pb::StatusResponse = world.call(path, &pb::StatusRequest {}).expect("tells");
+    let status: pb::StatusResponse = world.call(path, &pb::StatusRequest {}).expect("a status");
     assert_eq!(status.header, header(1));
     assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.3", "3.7.0"));
     assert_eq!((status.db_size, status.db_size_in_use), (4096, 1024));
@@ -221,7 +220,7 @@ fn the_status_tells_version_sizes_and_leader() {
     assert_eq!(status.downgrade_info, Some(pb::DowngradeInfo::default()));
 
     world.model.serves = false;
-    let status: pb::StatusResponse = world.call(path, &pb::StatusRequest {}).expect("tells");
+    let status: pb::StatusResponse = world.call(path, &pb::StatusRequest {}).expect("a status");
     assert_eq!((status.leader, status.errors), (0, vec!["etcdserver: no leader".to_owned()]));
 }
 
@@ -257,7 +256,7 @@ fn digests_alarms_and_defragmentation() {
     let status = world.call::<pb::StatusResponse>(path, &pb::StatusRequest {}).expect("a status");
     assert_eq!(status.errors, ["memberID:9 alarm:NOSPACE", "alarm:7"]);
     let code = |answer: Result<_, Status>| answer.map_err(|status| status.code);
-    // An unknown action causes a panic in etcd 3.7.3, also at every restart.
+    // An unknown action makes etcd 3.7.3 panic, again on every restart.
     assert_eq!(code(alarm(&mut world, 5)), Err(Code::InvalidArgument));
 
     let path = "etcdserverpb.Maintenance/Defragment";
@@ -267,7 +266,7 @@ fn digests_alarms_and_defragmentation() {
 }
 
 #[test]
-fn authentication_is_off_and_says_so() {
+fn authentication_is_reported_as_disabled() {
     let mut world = World::new();
     let path = "etcdserverpb.Auth/AuthStatus";
     let status = world.call::<pb::AuthStatusResponse>(path, &pb::AuthStatusRequest {});
@@ -284,7 +283,7 @@ fn authentication_is_off_and_says_so() {
 }
 
 #[test]
-fn the_time_of_a_login_does_not_tell_which_users_exist() {
+fn authentication_timing_does_not_reveal_which_users_exist() {
     let mut world = World::new();
     let options = Some(UserAddOptions { no_password: true });
     let root = pb::AuthUserAddRequest { name: "root".into(), options, ..Default::default() };
@@ -298,7 +297,7 @@ fn the_time_of_a_login_does_not_tell_which_users_exist() {
         .expect("enabled");
     let login = pb::AuthenticateRequest { name: "nobody".into(), password: "secret".into() };
     let login = world.start("etcdserverpb.Auth/Authenticate", &login);
-    assert_eq!(world.outcome(&login), None, "it is refused after a password was hashed");
+    assert_eq!(world.outcome(&login), None, "rejected only after hashing a password");
 }
 
 #[test]
@@ -317,12 +316,12 @@ fn the_server_as_a_whole_is_healthy() {
     for (service, status) in [("", 1), ("etcdserverpb.KV", 3)] {
         let mut stream = world.open("grpc.health.v1.Health/Watch", Caller::default());
         world.send(&stream, &check(service));
-        let told: Option<healthpb::HealthCheckResponse> = world.receive(&mut stream);
-        assert_eq!(told.map(|told| told.status), Some(status));
+        let reported: Option<healthpb::HealthCheckResponse> = world.receive(&mut stream);
+        assert_eq!(reported.map(|reported| reported.status), Some(status));
         assert!(world.serves(&stream));
         stream.responses = None;
         world.run();
-        assert!(!world.serves(&stream), "the client went");
+        assert!(!world.serves(&stream), "the client disconnected");
     }
 }
 
@@ -331,7 +330,7 @@ fn grant(world: &mut World, id: i64, ttl: i64) -> Result<pb::LeaseGrantResponse,
 }
 
 #[test]
-fn leases_are_granted_renewed_looked_at_and_revoked() {
+fn leases_are_granted_queried_listed_and_revoked() {
     let mut world = World::new();
     let granted = grant(&mut world, -7, 1).expect("grants");
     assert_eq!((granted.header, granted.id, granted.ttl), (header(1), -7, 2));
@@ -341,10 +340,10 @@ fn leases_are_granted_renewed_looked_at_and_revoked() {
 
     let path = "etcdserverpb.Lease/LeaseTimeToLive";
     let ask = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
-    let left: pb::LeaseTimeToLiveResponse = world.call(path, &ask(-7)).expect("tells");
+    let left: pb::LeaseTimeToLiveResponse = world.call(path, &ask(-7)).expect("a TTL");
     assert_eq!((left.id, left.ttl, left.granted_ttl), (-7, 1, 2));
     assert_eq!(left.keys, ["held"]);
-    let none: pb::LeaseTimeToLiveResponse = world.call(path, &ask(8)).expect("tells");
+    let none: pb::LeaseTimeToLiveResponse = world.call(path, &ask(8)).expect("a TTL");
     assert_eq!((none.id, none.ttl, none.granted_ttl, none.header), (8, -1, 0, header(2)));
 
     let path = "etcdserverpb.Lease/LeaseLeases";
@@ -360,7 +359,7 @@ fn leases_are_granted_renewed_looked_at_and_revoked() {
 }
 
 #[test]
-fn generated_lease_numbers_are_positive_and_new() {
+fn generated_lease_ids_are_positive_and_unique() {
     let mut world = World::new();
     let ids: std::collections::BTreeSet<i64> =
         (0..1000).map(|_| grant(&mut world, 0, 60).expect("grants").id).collect();
@@ -369,7 +368,7 @@ fn generated_lease_numbers_are_positive_and_new() {
 }
 
 #[test]
-fn keepalives_are_answered_in_order_and_an_unknown_lease_ends_nothing() {
+fn keepalives_are_ordered_and_an_unknown_lease_keeps_the_stream_open() {
     let mut world = World::new();
     grant(&mut world, 5, 60).expect("grants");
     let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", Caller::default());
@@ -383,11 +382,11 @@ fn keepalives_are_answered_in_order_and_an_unknown_lease_ends_nothing() {
     assert!(world.serves(&stream));
     world.close_send(&mut stream);
     assert_eq!(world.receive_or_end::<pb::LeaseKeepAliveResponse>(&mut stream), None);
-    assert_eq!(stream.end, None, "a clean end");
+    assert_eq!(stream.end, None, "closed without an error");
 }
 
 #[test]
-fn a_lease_that_the_user_may_not_renew_ends_no_other_one() {
+fn a_forbidden_lease_does_not_block_renewals_in_its_batch() {
     let mut world = World::new();
     for id in [5, 6] {
         grant(&mut world, id, 60).expect("grants");
@@ -401,7 +400,7 @@ fn a_lease_that_the_user_may_not_renew_ends_no_other_one() {
     world.queue.set_auth(&world.model.auth);
     let caller = Caller { common_name: Some("u".into()), ..Caller::default() };
     let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", caller);
-    // They arrive together.
+    // Both requests arrive in one batch.
     for id in [5, 6] {
         world.send(&stream, &pb::LeaseKeepAliveRequest { id });
     }
@@ -412,7 +411,7 @@ fn a_lease_that_the_user_may_not_renew_ends_no_other_one() {
 }
 
 #[test]
-fn a_keepalive_that_the_engine_refuses_ends_its_stream() {
+fn an_engine_error_closes_the_keepalive_stream() {
     let mut world = World::new();
     let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", Caller::default());
     world.model.refuses = Some(Error::NoLeader);
@@ -422,7 +421,7 @@ fn a_keepalive_that_the_engine_refuses_ends_its_stream() {
 }
 
 #[test]
-fn lists_of_any_length_wait_for_memory() {
+fn unbounded_lists_wait_for_memory() {
     let mut world = World::new();
     let memory = Memory::new(2 * ReadLimits::RANGE.bytes, 256 << 20, Duration::MAX);
     for path in [
@@ -452,7 +451,7 @@ fn watch_all(world: &mut World, caller: Caller) -> Stream {
 }
 
 #[test]
-fn a_watch_goes_on_after_the_client_has_said_its_last_word() {
+fn a_watch_continues_after_the_client_half_closes() {
     let mut world = World::new();
     let mut stream = watch_all(&mut world, Caller::default());
     world.close_send(&mut stream);
@@ -467,7 +466,7 @@ fn a_watch_goes_on_after_the_client_has_said_its_last_word() {
         assert_eq!(response.events[0].kv.as_ref().map(|kv| &kv.key[..]), Some(key.as_bytes()));
     }
     put(&mut world, "c", 0);
-    assert_eq!(world.model.sent_bytes, sent, "what the client has received is reported");
+    assert_eq!(world.model.sent_bytes, sent, "received bytes are reported");
     assert_eq!(world.model.closed, 0);
     stream.responses = None;
     world.run();
@@ -475,7 +474,7 @@ fn a_watch_goes_on_after_the_client_has_said_its_last_word() {
 }
 
 #[test]
-fn a_watcher_that_does_not_read_is_neither_served_nor_heard() {
+fn a_watcher_that_does_not_read_is_paused_in_both_directions() {
     use pb::watch_request::RequestUnion;
     let mut world = World::new();
     let mut stream = watch_all(&mut world, Caller::default());
@@ -487,7 +486,7 @@ fn a_watcher_that_does_not_read_is_neither_served_nor_heard() {
     assert_eq!(world.model.sent_bytes, 0, "the client has received nothing");
     let request_union = Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     world.send(&stream, &pb::WatchRequest { request_union });
-    // When the client reads, everything arrives in order, and the answer to its request comes last.
+    // Once the client reads, everything arrives in order, with the progress response last.
     let responses: Vec<pb::WatchResponse> =
         std::iter::from_fn(|| world.receive(&mut stream)).collect();
     assert_eq!(responses.len(), 12);
@@ -499,19 +498,19 @@ fn a_watcher_that_does_not_read_is_neither_served_nor_heard() {
 }
 
 #[test]
-fn a_watch_that_requires_a_leader_is_refused_without_one() {
+fn a_watch_that_requires_a_leader_is_rejected_without_one() {
     let mut world = World::new();
     world.api.settings().leader.set(None);
     let caller = Caller { requires_leader: true, ..Caller::default() };
     let mut stream = watch_all(&mut world, caller);
     assert_eq!(world.receive_or_end::<pb::WatchResponse>(&mut stream), None);
     assert_eq!(stream.end, Some(Status::NO_LEADER));
-    let patient = watch_all(&mut world, Caller::default());
-    assert!(world.serves(&patient));
+    let tolerant = watch_all(&mut world, Caller::default());
+    assert!(world.serves(&tolerant));
 }
 
 #[test]
-fn when_the_member_stops_watches_end_so_that_clients_come_back() {
+fn watches_fail_on_shutdown_so_that_clients_reconnect() {
     let mut world = World::new();
     let mut stream = watch_all(&mut world, Caller::default());
     world.queue.close(Error::Stopped);
@@ -523,12 +522,12 @@ fn when_the_member_stops_watches_end_so_that_clients_come_back() {
 }
 
 #[test]
-fn a_caller_that_goes_is_forgotten_by_the_door() {
+fn a_detached_request_leaves_no_state_in_the_queue() {
     let mut world = World::new();
     world.queue.tell(Request::ReadIndex);
     world.run();
     assert_eq!(world.model.asked, [Request::ReadIndex]);
-    assert_eq!(world.queue.in_flight(), 0, "nobody waits for what was only told");
+    assert_eq!(world.queue.in_flight(), 0, "a detached request has no slot");
     world.queue.close(Error::Stopped);
     world.queue.tell(Request::ReadIndex);
     assert!(world.queue.take().is_empty());

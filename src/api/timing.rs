@@ -1,8 +1,10 @@
-//! Times unary calls. The slowest ones go to the list of `/debug/slow`, and very slow ones to the log.
+//! Times unary calls. The slowest are recorded for `/debug/slow`, and very slow ones are also
+//! logged.
 //!
-//! Puts and ranges are timed without reading the clock: a request has arrived when its socket was read, and its answer
-//! is ready when the turn of the engine ends. Where the time went is found out afterwards, and only for slow requests,
-//! with the [`Progress`](crate::metrics::Progress) of the cores.
+//! Puts and ranges are timed without reading the clock: a request arrives when its socket is read,
+//! and its response is ready when the engine's turn finishes. The latency breakdown is
+//! reconstructed afterwards, only for slow requests, from each core's
+//! [`Progress`](crate::metrics::Progress).
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -24,26 +26,26 @@ use super::{Api, Caller, wire};
 use crate::metrics::progress::Mark;
 use crate::metrics::slow::{self, Parts, SlowRequest};
 
-/// The beginning of a request that is kept until it is answered, to name its keys then. The request itself is not kept,
-/// because it is a part of the buffer into which the connection was read.
+/// How much of a request is copied so that its keys can be reported later. Keeping the request
+/// itself would pin the connection's read buffer.
 const HEAD_BYTES: usize = 256;
 
-/// Slow requests that are logged in a second, on each core.
+/// Maximum slow requests logged per second and core.
 const LINES_MAX: u64 = 10;
 
-/// Methods that wait until a lock is free or an election is won.
-const WAITING: [(&str, &str); 2] =
+/// Methods that block by design, and so are not timed.
+const BLOCKING_METHODS: [(&str, &str); 2] =
     [("v3lockpb.Lock", "Lock"), ("v3electionpb.Election", "Campaign")];
 
-/// What a call that was dropped before its answer gets as its error.
+/// The error recorded for a call that is dropped before it completes.
 const CANCELLED: &str = "the client has cancelled the request, or its deadline has passed";
 
-/// How slow a request must be to be noted, and how many were logged.
+/// The current threshold for recording slow requests, and the log rate limiter.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Noted {
     /// The interval for which `least` is valid.
     interval: u64,
-    /// Faster requests are not noted.
+    /// Faster requests are not recorded.
     least: Duration,
     /// The second in which `lines` were logged.
     second: u64,
@@ -56,7 +58,7 @@ impl Default for Noted {
     }
 }
 
-/// A unary call that is being answered.
+/// Times one in-flight unary call.
 pub(super) struct Timed<'a> {
     api: &'a Rc<Api>,
     /// Its index in [`METHODS`].
@@ -66,7 +68,7 @@ pub(super) struct Timed<'a> {
     user: Option<Arc<str>>,
     head: [u8; HEAD_BYTES],
     request_bytes: usize,
-    /// The last request of this call to the engine.
+    /// This call's most recent engine request.
     asked: Option<Asked>,
     is_answered: bool,
 }
@@ -79,7 +81,7 @@ impl<'a> Timed<'a> {
         who: &Who,
         request: &Bytes,
     ) -> Timed<'a> {
-        // The methods of KV come first.
+        // This lookup is fast for KV methods, which come first.
         let index = cored_proto::index(method.service, method.name);
         let mut head = [0; HEAD_BYTES];
         let len = request.len().min(HEAD_BYTES);
@@ -97,14 +99,14 @@ impl<'a> Timed<'a> {
         }
     }
 
-    /// Waits for the answer.
+    /// Drives `call` to completion and records its latency.
     pub(super) async fn run(
         &mut self,
         mut call: Pin<&mut impl Future<Output = Result<Response, Status>>>,
     ) -> Result<Response, Status> {
         let queue = &self.api.queue;
         let answer = poll_fn(|cx| {
-            // What other calls have asked.
+            // Discard what other calls left behind.
             queue.take_asked();
             let polled = call.as_mut().poll(cx);
             self.asked = queue.take_asked().or(self.asked);
@@ -117,10 +119,10 @@ impl<'a> Timed<'a> {
     fn answered(&mut self, answer: Result<Response, Status>) -> Result<Response, Status> {
         self.is_answered = true;
         let method = &METHODS[self.method];
-        if WAITING.contains(&(method.service, method.name)) {
+        if BLOCKING_METHODS.contains(&(method.service, method.name)) {
             return answer;
         }
-        // Other methods may work after their last request to the engine, or without any.
+        // Other methods may do work after their last engine request, or make none.
         let turn = self.api.queue.turn_ended().filter(|_| method.service == "etcdserverpb.KV");
         let ended = turn.unwrap_or_else(Instant::now).max(self.arrived);
         let took = ended - self.arrived;
@@ -134,14 +136,14 @@ impl<'a> Timed<'a> {
                 let pieces = Box::pin(reply);
                 Ok(Response::Long(LongResponse { len_bytes: long.len_bytes, pieces }))
             }
-            answer if !self.api.is_notable(took) => answer,
+            answer if !self.api.is_slow(took) => answer,
             answer => {
                 let (message, error) = match &answer {
                     Ok(Response::Whole(message, _)) => (Some(message), None),
                     Err(status) => (None, Some(status.message.to_string())),
                     Ok(Response::Long(_)) => unreachable!("matched above"),
                 };
-                self.api.note_slow(self.describe(ended, message, error));
+                self.api.record_slow(self.describe(ended, message, error));
                 answer
             }
         }
@@ -174,7 +176,7 @@ impl<'a> Timed<'a> {
         }
     }
 
-    /// Finds out where the time went.
+    /// Breaks the latency down by phase.
     fn parts(&self, ended: Instant) -> Parts {
         let Api { queue, metrics, settings, .. } = &**self.api;
         let took = ended - self.arrived;
@@ -187,37 +189,39 @@ impl<'a> Timed<'a> {
             return Parts { queue: took, ..Parts::default() };
         };
         if self.api.disk_hangs().is_some() {
-            // Everything that needs the newest revision waits for that.
+            // Everything that needs the latest revision is waiting for the disk.
             let queue = taken.at.clamp(self.arrived, ended) - self.arrived;
             return Parts { queue, disk: took - queue, ..Parts::default() };
         }
         let method = &METHODS[self.method];
         let reads = matches!(method.name, "Range" | "Txn");
         let leads = settings.leader.id() == Some(queue.identity().member_id);
-        // In the order of the fields; each part begins with the end of the one before.
+        // Phase boundaries, in the order of the fields of `Parts`.
         let mut times = [taken.at; 3];
         match asked.revision {
             Some(revision) if leads => {
-                // A write gets its revision when it is processed. A range waits until what it has read is committed.
+                // A write gets its revision when it is processed. A range waits for what it read to
+                // commit.
                 let is_processed =
                     |mark: &Mark| method.name == "Range" || mark.counter >= revision.0;
-                let given = own.first(taken.at, is_processed).map_or(ended, |mark| mark.at);
-                let visible = own.first(given, |mark| mark.watermark >= revision.0);
+                let processed = own.first(taken.at, is_processed).map_or(ended, |mark| mark.at);
+                let visible = own.first(processed, |mark| mark.watermark >= revision.0);
                 let visible = visible.map_or(ended, |mark| mark.at);
                 drop(own);
-                times = [given, self.durable(given).unwrap_or(visible).min(visible), visible];
+                times =
+                    [processed, self.durable(processed).unwrap_or(visible).min(visible), visible];
             }
-            // The leader has carried it out.
+            // The write was forwarded to the leader.
             Some(_) if method.service == "etcdserverpb.KV" && method.name != "Range" => {
                 times[2] = ended;
             }
             _ => {}
         }
-        let [given, durable, visible] = times.map(|time| time.clamp(self.arrived, ended));
+        let [processed, durable, visible] = times.map(|time| time.clamp(self.arrived, ended));
         let rest = ended - visible;
         Parts {
-            queue: given - self.arrived,
-            disk: durable - given,
+            queue: processed - self.arrived,
+            disk: durable - processed,
             replication: visible - durable,
             read: if reads { rest } else { Duration::ZERO },
             other: if reads { Duration::ZERO } else { rest },
@@ -225,8 +229,8 @@ impl<'a> Timed<'a> {
         }
     }
 
-    /// When everything was on the disk of this member that was logged at the time `from`. `None` if nothing else can
-    /// delay a write, because there are no other members.
+    /// When everything logged by time `from` became durable on this member. `None` in a
+    /// single-member cluster, where only the disk can delay a write.
     fn durable(&self, from: Instant) -> Option<Instant> {
         let Api { metrics, settings, .. } = &**self.api;
         let peers = metrics.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -243,26 +247,26 @@ impl<'a> Timed<'a> {
 impl Drop for Timed<'_> {
     fn drop(&mut self) {
         let method = &METHODS[self.method];
-        if self.is_answered || WAITING.contains(&(method.service, method.name)) {
+        if self.is_answered || BLOCKING_METHODS.contains(&(method.service, method.name)) {
             return;
         }
         let ended = Instant::now().max(self.arrived);
-        if self.api.is_notable(ended - self.arrived) {
-            self.api.note_slow(self.describe(ended, None, Some(CANCELLED.to_owned())));
+        if self.api.is_slow(ended - self.arrived) {
+            self.api.record_slow(self.describe(ended, None, Some(CANCELLED.to_owned())));
         }
     }
 }
 
 impl Api {
-    /// Whether a request that took so long is noted or logged.
-    fn is_notable(&self, took: Duration) -> bool {
+    /// Whether a request with this latency must be recorded or logged.
+    fn is_slow(&self, took: Duration) -> bool {
         let noted = self.noted.get();
         let is_current = noted.interval == self.queue.now_ms() / slow::INTERVAL_MS;
         let least = if is_current { noted.least } else { slow::LEAST };
         took > least.min(self.settings.slow_request)
     }
 
-    fn note_slow(&self, request: SlowRequest) {
+    fn record_slow(&self, request: SlowRequest) {
         let now_ms = self.queue.now_ms();
         let (interval, second) = (now_ms / slow::INTERVAL_MS, now_ms / 1000);
         let mut noted = self.noted.get();
@@ -283,11 +287,12 @@ impl Api {
     }
 }
 
-/// The pieces of a long answer. When the client has received them, or has gone, the request is noted if it was slow.
+/// Wraps a large response's chunks. When the client has received them or disconnected, the request
+/// is recorded if it was slow.
 struct TimedPieces {
     api: Rc<Api>,
     noted: SlowRequest,
-    /// When the first piece was ready.
+    /// When the first chunk was ready.
     ended: Instant,
     bytes: u32,
     pieces: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
@@ -312,13 +317,13 @@ impl Drop for TimedPieces {
         request.took += reply;
         request.parts.reply = reply;
         request.answer_bytes = u64::from(self.bytes);
-        if self.api.is_notable(request.took) {
-            self.api.note_slow(request);
+        if self.api.is_slow(request.took) {
+            self.api.record_slow(request);
         }
     }
 }
 
-/// The first key of a request, and the end of its range. `head` may be only the beginning of the request.
+/// Extracts a request's first key and range end. `head` may be a truncated request.
 fn keys<'a>(method: &Method, head: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let range =
         |message| Some((wire::bytes(message, 1)?, wire::bytes(message, 2).unwrap_or_default()));
@@ -326,7 +331,7 @@ fn keys<'a>(method: &Method, head: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
         ("etcdserverpb.KV", "Range" | "DeleteRange") => range(head),
         ("etcdserverpb.KV", "Put") => Some((wire::bytes(head, 1)?, b"")),
         ("etcdserverpb.KV", "Txn") => {
-            // The first operation of the branch for success: a range, a put, a deletion or a transaction.
+            // The first operation of the success branch: a range, put, delete or transaction.
             let operation = wire::bytes(head, 2).and_then(|operation| {
                 match wire::fields(operation).next()? {
                     (1 | 3, wire::Value::Bytes(message)) => range(message),
@@ -334,14 +339,14 @@ fn keys<'a>(method: &Method, head: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
                     _ => None,
                 }
             });
-            // Or the key of the first comparison.
+            // Otherwise the key of the first compare.
             operation.or_else(|| Some((wire::bytes(wire::bytes(head, 1)?, 3)?, b"")))
         }
         _ => None,
     }
 }
 
-/// The number of keys that were read or deleted, or of the operations of a transaction.
+/// The number of keys read or deleted, or of operations in a transaction.
 fn count(method: &Method, answer: &[u8]) -> Option<u64> {
     match (method.service, method.name) {
         ("etcdserverpb.KV", "Range") => Some(wire::number(answer, 4)),

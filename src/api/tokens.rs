@@ -1,5 +1,5 @@
-//! Tokens, which clients send with each call after a login. Each core caches the users of tokens, so that most
-//! requests need neither a lock nor the verification of a signature.
+//! Auth tokens, which clients send with every call. Each core caches the token-to-user mapping, so
+//! most requests need neither a lock nor a signature check.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -11,10 +11,10 @@ use super::sessions::{self, Arrival, Sessions};
 use super::status::Status;
 use crate::auth::{Login, Principal, Store};
 
-/// Largest number of cached tokens. When there are more, the cache is cleared.
+/// The cache is cleared when it exceeds this many tokens.
 const KNOWN_MAX: usize = 100_000;
 
-/// Issues and checks tokens for all cores, by `--auth-token`.
+/// Issues and verifies tokens for all cores, as configured by `--auth-token`.
 pub enum Issuer {
     /// No tokens. Only certificates identify clients.
     None,
@@ -25,11 +25,9 @@ pub enum Issuer {
 }
 
 impl Issuer {
-    /// Makes a token for a user that has logged in at `auth_revision`. Also returns the login if the other members
-    /// must learn it.
-    ///
-    /// # Errors
-    /// There are no tokens, or no private key.
+    /// Issues a token for a user who authenticated at `auth_revision`. Also returns a [`Login`] if
+    /// the token must be broadcast to the other members. Fails if tokens are disabled or there is
+    /// no private key.
     pub fn issue(
         &self,
         user: &str,
@@ -49,14 +47,15 @@ impl Issuer {
         }
     }
 
-    /// Accepts a simple token that this member or another one has issued.
+    /// Registers a simple token issued by this or another member.
     pub fn learn(&self, login: Login, now_ms: u64) {
         if let Issuer::Simple(sessions) = self {
             sessions.add(login.token, &login.user, login.since, now_ms);
         }
     }
 
-    /// Waits until another member has sent this token; see [`Arrival`]. `None` if no member sends it.
+    /// Waits for another member to send this token; see [`Arrival`]. Returns `None` if it is not
+    /// the kind of token that members broadcast.
     pub(super) fn arrival<'a>(&'a self, token: &'a str) -> Option<Arrival<'a>> {
         match self {
             Issuer::Simple(sessions) => sessions.arrival(token),
@@ -64,7 +63,7 @@ impl Issuer {
         }
     }
 
-    /// The user of a token, and the time until which the core may cache it.
+    /// Returns the token's user and the time until which the core may cache it.
     fn look_up(&self, token: &str, auth: &Store, now_ms: u64) -> Option<(Principal, u64)> {
         match self {
             Issuer::None => None,
@@ -75,7 +74,7 @@ impl Issuer {
             }
             Issuer::Jwt(jwt) => {
                 let (principal, left) = jwt.verify(token)?;
-                // A user that logged in through another member may not be known here yet.
+                // A user who authenticated through another member may not be known here yet.
                 let Principal { user, revision } = &principal;
                 if *revision <= auth.revision() && !auth.honours(user, *revision) {
                     return None;
@@ -87,7 +86,7 @@ impl Issuer {
     }
 }
 
-/// The cache of one core.
+/// One core's token cache.
 pub(super) struct Tokens {
     issuer: Arc<Issuer>,
     known: RefCell<Known>,
@@ -99,7 +98,8 @@ struct Known {
     /// The auth revision at which `tokens` were looked up.
     revision: u64,
     tokens: HashMap<String, (Principal, u64)>,
-    /// Hashes of signed tokens that were refused in this second, because it costs much to verify them.
+    /// Hashes of signed tokens rejected in the current second. Verifying them again would be
+    /// expensive.
     refused: HashSet<u64>,
     second: u64,
 }
@@ -113,7 +113,7 @@ impl Tokens {
         &self.issuer
     }
 
-    /// The user of a token, if the token is valid.
+    /// Returns the token's user, if the token is valid.
     pub(super) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
         let mut known = self.known.borrow_mut();
         if known.revision != auth.revision() || known.tokens.len() > KNOWN_MAX {

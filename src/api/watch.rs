@@ -1,5 +1,6 @@
-//! The Watch service: passes messages between a client and the watch hub of its core. Only the permission to read the
-//! watched keys is checked here. The engine checks it again when users or roles lose permissions.
+//! The Watch service: relays messages between a client and its core's watch hub. The only check
+//! here is read permission for the watched keys, which the engine repeats whenever users or roles
+//! lose permissions.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
@@ -36,7 +37,7 @@ impl Api {
         poll_fn(|cx| relay.poll(cx)).await
     }
 
-    /// Checks that the caller may watch the requested keys, and returns its user.
+    /// Checks that the caller may watch the requested keys, and returns the user.
     fn permit_watch(
         &self,
         caller: &Caller,
@@ -56,23 +57,23 @@ struct Relay<'a> {
     stream: WatchStream,
     requests: &'a mut Requests,
     responses: &'a Responses,
-    /// The client can still send requests. After its last message the existing watches continue.
+    /// False once the client has half-closed the stream. Existing watches continue.
     asks: bool,
-    /// Bytes of the responses that were passed on, and that the client has not received yet.
+    /// Bytes of responses that were queued but not yet received by the client.
     unread_bytes: usize,
-    /// While there are any. If the client does not receive them for minutes, its connection is closed.
+    /// The stall timer for those bytes. A client that stalls for minutes is disconnected.
     unread: Held,
 }
 
-/// How many requests are passed on before their responses are sent.
+/// Maximum requests forwarded per poll, before yielding so that responses can be sent.
 const REQUESTS_MAX: usize = 64;
 
 impl Relay<'_> {
-    /// Passes messages in both directions until there are none. Requests are not read while the client does not
-    /// receive its responses, because each request causes more of them.
+    /// Relays messages in both directions until none are left. Stops reading requests while the
+    /// client is not receiving responses, because each request produces more of them.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         if self.unread_bytes > 0 && self.responses.is_empty() {
-            // The front has sent them: otherwise it would not continue this task.
+            // The frontend has sent them, or it would not have resumed this task.
             self.stream.received(std::mem::take(&mut self.unread_bytes));
             self.unread = Held::default();
         }
@@ -95,9 +96,10 @@ impl Relay<'_> {
         Poll::Pending
     }
 
-    /// Sends a request to the hub. A refusal is sent to the hub, too, so that the client gets all answers in order.
+    /// Forwards a request to the hub. Rejections also go through the hub, to keep responses in
+    /// order.
     fn pass_on(&self, request: pb::WatchRequest) {
-        // As in etcd, a negative revision is refused before permissions are checked.
+        // As in etcd, a negative revision is rejected before permissions are checked.
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && create.start_revision >= 0
         {
@@ -110,7 +112,7 @@ impl Relay<'_> {
         self.stream.send(request);
     }
 
-    /// Passes responses of the hub to the client while the queue has space. Ready only at the end of the stream.
+    /// Forwards the hub's responses while the queue has room. Ready only when the stream closes.
     fn poll_responses(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let mut end = Poll::Pending;
         while self.responses.poll_ready(cx) == Poll::Ready(true) {
@@ -122,7 +124,7 @@ impl Relay<'_> {
                     self.unread_bytes += response.len();
                     self.responses.push(response);
                 }
-                // The member stops. The client can connect to another member.
+                // The member is shutting down. The client can reconnect to another one.
                 Poll::Ready(None) => {
                     end = Poll::Ready(Err(Status::STOPPED));
                     break;

@@ -1,22 +1,23 @@
-//! Reads single fields of encoded messages, also of messages whose end is missing. For all else there is `prost`.
+//! Reads individual fields of encoded, possibly truncated, protobuf messages. Use `prost` for
+//! everything else.
 
 use bytes::Buf as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-/// The value of a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Value<'a> {
     Number(u64),
-    /// Bytes, a text or a message.
+    /// Bytes, a string or an embedded message.
     Bytes(&'a [u8]),
 }
 
-/// The fields of a message with their numbers, up to the first one that the API does not use or that is malformed.
+/// Iterates over `(field number, value)`, stopping at the first field that [`next`] cannot read.
 pub(super) fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
     std::iter::from_fn(move || next(&mut message))
 }
 
-/// Removes the first field. `None` if the API does not use it, or if it is malformed.
+/// Consumes the first field. Returns `None` if it is malformed or has a wire type that the API does
+/// not use.
 pub(super) fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     let (number, kind) = decode_key(message).ok()?;
     let value = decode_varint(message).ok()?;
@@ -32,7 +33,7 @@ pub(super) fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     }
 }
 
-/// The first field with this number, if it has bytes.
+/// Returns the first length-delimited field with this number.
 pub(super) fn bytes(message: &[u8], number: u32) -> Option<&[u8]> {
     fields(message).find_map(|field| match field {
         (found, Value::Bytes(bytes)) if found == number => Some(bytes),
@@ -40,7 +41,7 @@ pub(super) fn bytes(message: &[u8], number: u32) -> Option<&[u8]> {
     })
 }
 
-/// The first field with this number, if it is a number. Protobuf leaves zeros out.
+/// Returns the first varint field with this number, or 0 (which protobuf omits).
 pub(super) fn number(message: &[u8], number: u32) -> u64 {
     let found = fields(message).find_map(|field| match field {
         (found, Value::Number(value)) if found == number => Some(value),

@@ -11,7 +11,7 @@ use crate::request::Error;
 
 const PATH: &str = "etcdserverpb.Maintenance/Snapshot";
 
-/// A backup in memory, which counts the pieces that were read.
+/// An in-memory backup that counts how many chunks were read.
 #[derive(Clone, Default)]
 struct Pieces {
     pieces: Rc<RefCell<VecDeque<io::Result<Bytes>>>>,
@@ -46,7 +46,7 @@ impl Backup for Pieces {
     }
 }
 
-/// Test data in which wrong offsets are noticed.
+/// A byte pattern that exposes wrong offsets.
 fn bytes(len: usize) -> Bytes {
     (0..len).map(|at| (at * 31 % 251) as u8).collect::<Vec<_>>().into()
 }
@@ -66,10 +66,10 @@ fn all(world: &mut World, stream: &mut Stream) -> Vec<pb::SnapshotResponse> {
 #[test]
 fn a_backup_is_streamed_in_blobs_and_ends_with_its_digest() {
     let whole = bytes(200 << 10);
-    let cuts = [0, 1 << 10, (1 << 10) + 1, 150 << 10, 200 << 10];
-    let pieces = cuts.windows(2).map(|cut| whole.slice(cut[0]..cut[1])).collect();
+    let offsets = [0, 1 << 10, (1 << 10) + 1, 150 << 10, 200 << 10];
+    let pieces = offsets.windows(2).map(|cut| whole.slice(cut[0]..cut[1])).collect();
     let (mut world, mut stream) = world(&Pieces::new(pieces));
-    assert_eq!(world.model.asked, [Request::Checkpoint], "what was acknowledged is in it");
+    assert_eq!(world.model.asked, [Request::Checkpoint], "must include acknowledged writes");
     let responses = all(&mut world, &mut stream);
     assert_eq!(stream.end, None);
     let (last, blobs) = responses.split_last().expect("at least the digest");
@@ -86,22 +86,22 @@ fn a_backup_is_streamed_in_blobs_and_ends_with_its_digest() {
 }
 
 #[test]
-fn no_more_is_read_than_a_slow_client_takes() {
+fn a_slow_client_applies_backpressure_to_reads() {
     let pieces = Pieces::new(vec![bytes(64 << 10); 100]);
     let (mut world, mut stream) = world(&pieces);
-    assert!(pieces.read.get() <= 6, "{} pieces of 64 KiB", pieces.read.get());
+    assert!(pieces.read.get() <= 6, "{} chunks of 64 KiB", pieces.read.get());
     for _ in 0..20 {
         world.receive::<pb::SnapshotResponse>(&mut stream).expect("a blob");
     }
     assert!((10..=17).contains(&pieces.read.get()), "{}", pieces.read.get());
-    // When the client disconnects, the handler ends.
+    // The handler exits when the client disconnects.
     stream.responses = None;
     world.run();
     assert!(!world.serves(&stream));
     assert!(pieces.read.get() <= 17);
 }
 
-/// While it is being sent, the connection of a client that receives nothing is closed after some minutes.
+/// The "sending" state is what closes the connection of a client that stalls.
 #[test]
 fn a_backup_is_being_sent_until_its_client_has_received_it() {
     let mut world = World::with_source(Some(Rc::new(Pieces::new(vec![bytes(512)]))));
@@ -114,18 +114,18 @@ fn a_backup_is_being_sent_until_its_client_has_received_it() {
 }
 
 #[test]
-fn what_can_not_be_read_ends_without_a_digest() {
-    let damaged = io::Error::new(io::ErrorKind::InvalidData, "block 7 is damaged");
+fn a_read_error_fails_the_stream_without_a_digest() {
+    let damaged = io::Error::new(io::ErrorKind::InvalidData, "block 7 is corrupt");
     let pieces = Pieces::new(vec![bytes(512), bytes(512)]);
     pieces.pieces.borrow_mut()[1] = Err(damaged);
     let (mut world, mut stream) = world(&pieces);
     assert_eq!(all(&mut world, &mut stream).len(), 1);
     let end = stream.end.expect("an error");
-    assert_eq!((end.code, &*end.message), (Code::Unknown, "block 7 is damaged"));
+    assert_eq!((end.code, &*end.message), (Code::Unknown, "block 7 is corrupt"));
 }
 
 #[test]
-fn a_backup_of_another_length_than_it_said_is_no_backup() {
+fn a_backup_with_the_wrong_length_fails_the_stream() {
     for wrong in [768_u64, 1536] {
         let pieces = Pieces { len_bytes: wrong, ..Pieces::new(vec![bytes(512), bytes(512)]) };
         let (mut world, mut stream) = world(&pieces);

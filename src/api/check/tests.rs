@@ -50,9 +50,9 @@ fn comparing(key: &str, times: usize) -> pb::TxnRequest {
     pb::TxnRequest { compare: vec![compare; times], ..Default::default() }
 }
 
-/// All errors are those of etcd 3.7.3.
+/// The expected errors are those of etcd 3.7.3.
 #[test]
-fn a_bad_request_is_refused_in_etcds_words_and_order() {
+fn invalid_requests_get_etcds_errors_in_etcds_order() {
     let long = |len: usize| pb::PutRequest { value: vec![0; len].into(), ..put_of("k") };
     let cases: Vec<Case> = vec![
         case(RANGE, range_of(""), Some(Status::EMPTY_KEY)),
@@ -91,7 +91,7 @@ fn a_bad_request_is_refused_in_etcds_words_and_order() {
             Some(Status::KEY_NOT_FOUND),
         ),
         case(PUT, pb::PutRequest { lease: 99, ..put_of("a") }, Some(Status::LEASE_NOT_FOUND)),
-        // The longest put that etcd accepts with its default limit, and one byte more.
+        // The largest put that etcd accepts by default, and one byte more.
         case(PUT, long((3 << 19) - 17 - 7), None),
         case(PUT, long((3 << 19) - 17 - 6), Some(Status::REQUEST_TOO_LARGE)),
         case(DELETE, pb::DeleteRangeRequest::default(), Some(Status::EMPTY_KEY)),
@@ -112,7 +112,7 @@ fn a_bad_request_is_refused_in_etcds_words_and_order() {
         case(TXN, then(vec![range_op("a"); 129]), Some(Status::TOO_MANY_OPS)),
         case(TXN, otherwise(vec![range_op("a"); 129]), Some(Status::TOO_MANY_OPS)),
         case(TXN, comparing("a", 129), Some(Status::TOO_MANY_OPS)),
-        // A nested transaction may have as many operations as its parent leaves.
+        // A nested transaction gets whatever its parent leaves of the operation limit.
         case(TXN, nested(127, 0), None),
         case(TXN, nested(127, 1), Some(Status::TOO_MANY_OPS)),
         case(TXN, nested(126, 1), None),
@@ -128,9 +128,9 @@ fn a_bad_request_is_refused_in_etcds_words_and_order() {
     }
 }
 
-/// Members send answers to each other.
+/// This matters because members forward responses to each other.
 #[test]
-fn the_answer_to_the_deepest_transaction_can_be_decoded() {
+fn the_response_to_the_deepest_transaction_can_be_decoded() {
     let nested = |levels: usize| {
         let ops = (1..levels).fold(vec![put_op("a")], |ops, _| vec![txn_op(ops)]);
         then(ops).encode_to_vec().into()
@@ -162,14 +162,14 @@ fn nested(beside: usize, inside: usize) -> pb::TxnRequest {
 }
 
 #[test]
-fn what_a_check_refuses_never_reaches_the_engine() {
+fn an_invalid_request_never_reaches_the_engine() {
     let mut world = World::new();
     let _ = world.call_bytes(PUT, prost::Message::encode_to_vec(&put_of("")).into());
     assert!(world.model.asked.is_empty());
 }
 
 #[test]
-fn a_long_read_passes_where_a_long_write_does_not() {
+fn the_size_limit_applies_to_writes_but_not_reads() {
     let key = "k".repeat(3 << 19);
     let mut world = World::new();
     let send = |world: &mut World, txn: &pb::TxnRequest| {
@@ -182,7 +182,7 @@ fn a_long_read_passes_where_a_long_write_does_not() {
 }
 
 #[test]
-fn a_stream_knows_no_order_but_the_keys_own() {
+fn range_streams_support_only_key_order() {
     let ok = [
         (SortOrder::None, SortTarget::Key),
         (SortOrder::Ascend, SortTarget::Key),
@@ -212,7 +212,7 @@ fn a_stream_knows_no_order_but_the_keys_own() {
 }
 
 #[test]
-fn a_lease_lives_long_enough_and_not_too_long() {
+fn lease_ttl_has_a_minimum_and_a_maximum() {
     assert_eq!(lease_ttl_s(-5, 2), Ok(2));
     assert_eq!(lease_ttl_s(1, 2), Ok(2));
     assert_eq!(lease_ttl_s(LEASE_TTL_MAX_S, 2), Ok(LEASE_TTL_MAX_S));
@@ -220,7 +220,7 @@ fn a_lease_lives_long_enough_and_not_too_long() {
 }
 
 #[test]
-fn more_operations_than_anybody_needs_are_not_decoded() {
+fn huge_transactions_are_rejected_before_decoding() {
     let message = |number: u8, content: &[u8]| {
         let mut out = vec![number << 3 | 2];
         prost::encoding::encode_varint(content.len() as u64, &mut out);
@@ -233,7 +233,7 @@ fn more_operations_than_anybody_needs_are_not_decoded() {
     assert_eq!(encoded_txn(&put.repeat(ENTRIES_MAX + 1), ENTRIES_MAX), Ok(()));
     let nested = message(3, &message(4, &put.repeat(100))).repeat(ENTRIES_MAX / 100);
     assert_eq!(encoded_txn(&nested, 128), Err(Status::TOO_MANY_OPS));
-    // A field that nobody sends, and an operation that consists of several, hide nothing.
+    // Neither unknown fields nor repeated `oneof` fields can hide operations.
     let unknown = [&[0x7d, 0, 0, 0, 0], &put.repeat(2 * ENTRIES_MAX)[..]].concat();
     assert_eq!(encoded_txn(&unknown, 128), Err(Status::TOO_MANY_OPS));
     let many = message(4, &put.repeat(ENTRIES_MAX / 2));

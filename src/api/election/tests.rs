@@ -13,7 +13,7 @@ fn campaign(world: &mut World, lease: i64, value: &str) -> Call {
     world.start(CAMPAIGN, &electionpb::CampaignRequest { name, lease, value })
 }
 
-/// The leader key of a campaign that has been won.
+/// Returns the leader key if the campaign has been won.
 fn elected(world: &World, call: &Call) -> Option<electionpb::LeaderKey> {
     let answer = world.outcome(call)?.expect("no error");
     electionpb::CampaignResponse::decode(answer).expect("decodes").leader
@@ -77,7 +77,7 @@ fn candidates_lead_one_after_the_other() {
 }
 
 #[test]
-fn a_leader_proclaims_until_it_leads_no_more() {
+fn a_leader_can_proclaim_until_it_resigns() {
     let mut world = with_leases(&[1]);
     let call = campaign(&mut world, 1, "old");
     let key = elected(&world, &call);
@@ -87,13 +87,13 @@ fn a_leader_proclaims_until_it_leads_no_more() {
     resign(&mut world, key.clone()).expect("resigns");
     let not_leader = Status::fixed(Code::Unknown, "election: not leader");
     assert_eq!(proclaim(&mut world, key.clone(), "more"), Err(not_leader));
-    // Resigning again is no error, and changes nothing.
+    // Resigning again is a no-op.
     let again = resign(&mut world, key).expect("resigns");
     assert_eq!(again.header.map(|header| header.revision), Some(4));
 }
 
 #[test]
-fn who_leads_already_campaigns_with_a_new_value() {
+fn campaigning_again_updates_the_leaders_value() {
     let mut world = with_leases(&[1]);
     let first = campaign(&mut world, 1, "old");
     let again = campaign(&mut world, 1, "new");
@@ -105,7 +105,7 @@ fn who_leads_already_campaigns_with_a_new_value() {
 }
 
 #[test]
-fn a_candidate_that_goes_is_none_any_more() {
+fn a_cancelled_campaign_withdraws_the_candidate() {
     let mut world = with_leases(&[1, 2, 3]);
     let calls: Vec<_> = [1, 2, 3].map(|id| campaign(&mut world, id, "c")).into();
     world.cancel(&calls[1]);
@@ -116,7 +116,7 @@ fn a_candidate_that_goes_is_none_any_more() {
 }
 
 #[test]
-fn a_candidate_whose_lease_has_ended_is_not_elected() {
+fn a_candidate_whose_lease_was_revoked_is_not_elected() {
     let mut world = with_leases(&[1, 2]);
     let [first, second] = [1, 2].map(|id| campaign(&mut world, id, "c"));
     let path = "etcdserverpb.Lease/LeaseRevoke";
@@ -130,7 +130,7 @@ fn a_candidate_whose_lease_has_ended_is_not_elected() {
 
 /// All texts and codes are those of etcd 3.7.3.
 #[test]
-fn errors_are_etcds() {
+fn errors_match_etcd() {
     let mut world = World::new();
     let unknown = |text| Some(Status::fixed(Code::Unknown, text));
     assert_eq!(leader(&mut world).err(), unknown("election: no leader"));
@@ -149,17 +149,17 @@ fn errors_are_etcds() {
 }
 
 #[test]
-fn an_observer_hears_every_leader_and_every_proclamation() {
+fn an_observer_sees_every_leader_and_proclamation() {
     let mut world = with_leases(&[1, 2]);
     let mut stream = observe(&mut world);
     assert_eq!(told(&mut world, &mut stream), None, "nobody leads yet");
     let first = campaign(&mut world, 1, "one");
     assert_eq!(told(&mut world, &mut stream), Some("one".to_owned()));
     let second = campaign(&mut world, 2, "two");
-    assert_eq!(told(&mut world, &mut stream), None, "a candidate is no leader");
+    assert_eq!(told(&mut world, &mut stream), None, "a candidate is not the leader");
     let first = elected(&world, &first);
     proclaim(&mut world, first.clone(), "one again").expect("proclaims");
-    let response: electionpb::LeaderResponse = world.receive(&mut stream).expect("told");
+    let response: electionpb::LeaderResponse = world.receive(&mut stream).expect("a response");
     assert_eq!(response.header.map(|header| header.revision), Some(4));
     assert_eq!(value_of(response), "one again");
     resign(&mut world, first).expect("resigns");
@@ -172,7 +172,7 @@ fn an_observer_hears_every_leader_and_every_proclamation() {
 }
 
 #[test]
-fn an_observer_that_goes_leaves_nothing_behind() {
+fn a_disconnected_observer_is_cleaned_up() {
     let mut world = with_leases(&[1]);
     for leads in [false, true] {
         if leads {
@@ -181,7 +181,7 @@ fn an_observer_that_goes_leaves_nothing_behind() {
         let closed = world.model.closed;
         let mut stream = observe(&mut world);
         world.close_send(&mut stream);
-        assert!(world.serves(&stream), "the client has said all it has to say, and listens");
+        assert!(world.serves(&stream), "a half-closed stream stays open");
         stream.responses = None;
         world.run();
         assert!(!world.serves(&stream));

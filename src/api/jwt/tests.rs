@@ -6,7 +6,7 @@ use base64::prelude::BASE64_STANDARD;
 
 use super::*;
 
-/// Writes the private key of a method to a directory, and the public key if there is one.
+/// Writes a private key for the given method to `directory`, and its public key if it has one.
 fn write_keys(directory: &Path, name: &str) -> (PathBuf, Option<PathBuf>) {
     let (_, family, _) = method(name).expect("a method");
     let (private, public) = (directory.join("private"), directory.join("public"));
@@ -55,7 +55,7 @@ fn options(method: &str, private: Option<&Path>, public: Option<&Path>) -> JwtOp
 }
 
 fn error(options: &JwtOptions) -> String {
-    Jwt::open(options).err().expect("refused").to_string()
+    Jwt::open(options).err().expect("rejected").to_string()
 }
 
 #[test]
@@ -104,15 +104,15 @@ fn a_public_key_may_be_in_a_certificate() {
     Jwt::open(&options("RS256", Some(&private), Some(&public))).expect("PKCS #1");
 }
 
-/// Tests known attacks: etcd once panicked at a token without a user name, and the method in a token must not select
-/// how the token is verified.
+/// Covers known attacks: etcd once panicked on a token without a user name, and a token's `alg`
+/// must not select how it is verified.
 #[test]
-fn only_whole_and_current_tokens_of_this_key_count() {
+fn malformed_expired_and_forged_tokens_are_rejected() {
     let directory = tempfile::tempdir().expect("a directory");
     let (private, _) = write_keys(directory.path(), "HS256");
     let jwt = Jwt::open(&options("HS256", Some(&private), None)).expect("opened");
     let signed = |header: &str, claims: &str| {
-        let Some(Signer::Hmac(key)) = &jwt.signer else { unreachable!("made for HMAC") };
+        let Some(Signer::Hmac(key)) = &jwt.signer else { unreachable!("opened with HS256") };
         let message = BASE64.encode(header) + "." + &BASE64.encode(claims);
         let signature = BASE64.encode(hmac::sign(key, message.as_bytes()));
         message + "." + &signature
@@ -152,7 +152,7 @@ fn only_whole_and_current_tokens_of_this_key_count() {
 }
 
 #[test]
-fn keys_that_can_not_be_used_are_refused_in_etcds_words() {
+fn unusable_keys_are_rejected_with_etcds_messages() {
     let (one, two) = (tempfile::tempdir(), tempfile::tempdir());
     let (one, two) = (one.expect("a directory"), two.expect("a directory"));
     let (private, public) = write_keys(one.path(), "ES256");

@@ -25,7 +25,7 @@ fn range(world: &mut World, request: &pb::RangeRequest) -> pb::RangeResponse {
     world.call("etcdserverpb.KV/Range", request).expect("ranges")
 }
 
-/// The pieces of a streamed range, or its error.
+/// Returns a streamed range's chunks and its error, if any.
 fn pieces(
     world: &mut World,
     request: &pb::RangeRequest,
@@ -39,14 +39,14 @@ fn pieces(
 fn merged(pieces: &[pb::RangeStreamResponse]) -> pb::RangeResponse {
     let mut whole = Vec::new();
     for piece in pieces {
-        let piece = piece.range_response.as_ref().expect("a piece");
+        let piece = piece.range_response.as_ref().expect("a chunk");
         piece.encode(&mut whole).expect("a Vec grows");
     }
-    pb::RangeResponse::decode(&whole[..]).expect("messages one after the other are merged")
+    pb::RangeResponse::decode(&whole[..]).expect("concatenated messages merge")
 }
 
 #[test]
-fn a_put_is_answered_with_its_revision_and_what_was_there() {
+fn a_put_returns_its_revision_and_the_previous_value() {
     let mut world = World::new();
     let first = put(&mut world, "a", "1");
     assert_eq!(first, pb::PutResponse { header: header(2), prev_kv: None });
@@ -77,7 +77,7 @@ fn a_range_is_encoded_as_prost_would() {
 }
 
 #[test]
-fn a_long_range_says_the_same_as_a_short_one() {
+fn a_range_with_an_appended_header_decodes_normally() {
     let mut world = World::new();
     let value = "v".repeat(APPEND_BYTES);
     put(&mut world, "a", &value);
@@ -87,7 +87,7 @@ fn a_long_range_says_the_same_as_a_short_one() {
     assert_eq!(long.kvs[0].value, value);
 }
 
-/// The answer to the only operation of a transaction.
+/// Extracts the response to a transaction's single operation.
 fn only_range(txn: pb::TxnResponse) -> pb::RangeResponse {
     match txn.responses.into_iter().next().and_then(|op| op.response) {
         Some(pb::response_op::Response::ResponseRange(range)) => range,
@@ -101,10 +101,10 @@ fn txn_of(op: pb::request_op::Request) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// A long range is read in slices, also in a transaction that only reads. The answer must be the same as in a nested
+/// Large ranges are read in slices, including in read-only transactions. The reference is a nested
 /// transaction, which the engine evaluates in one step.
 #[test]
-fn a_range_that_is_read_in_slices_is_the_same() {
+fn sliced_ranges_match_engine_evaluation() {
     let mut world = World::new();
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 100 };
     world.call::<pb::LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", &grant).expect("granted");
@@ -137,7 +137,7 @@ fn a_range_that_is_read_in_slices_is_the_same() {
             let (txn, nested) = (call(&txn).expect("reads"), call(&nested).expect("reads"));
             let header = txn.header;
             let expected = only_range(nested);
-            assert!(expected.kvs.iter().all(|kv| kv.lease == 7), "also without values");
+            assert!(expected.kvs.iter().all(|kv| kv.lease == 7), "even with keys_only");
             assert!(only_range(txn) == expected, "in a transaction: {request:?}");
             let expected = pb::RangeResponse { header, ..expected };
             assert!(range(&mut world, &request) == expected, "{request:?}");
@@ -147,7 +147,7 @@ fn a_range_that_is_read_in_slices_is_the_same() {
     assert!(slices.count() > 1000);
 }
 
-/// Each row is larger than the window of the sorter, and all together than a response that is kept in memory.
+/// Each row exceeds the sorter's window, and together they exceed what a response may buffer.
 #[test]
 fn large_rows_are_sorted() {
     let mut world = World::new();
@@ -165,7 +165,7 @@ fn large_rows_are_sorted() {
     assert_eq!((keys.count, keys.more), (18, true));
 }
 
-/// With small values the engine builds the whole response. With large ones, the rows are read afterwards.
+/// With small values the engine builds the whole response. With large ones the rows are deferred.
 #[test]
 fn a_write_returns_the_same_rows_whatever_their_size() {
     use pb::request_op::Request as Op;
@@ -187,7 +187,7 @@ fn a_write_returns_the_same_rows_whatever_their_size() {
         Op::RequestRange(pb::RangeRequest { revision: 3, ..all() }),
         write("s"),
         Op::RequestTxn(txn(vec![delete(keys("c", "e")), delete(keys("b", "r"))])),
-        // Between two writes to its keys.
+        // This range sits between two writes to its keys.
         Op::RequestRange(read(keys("a", "d"))),
         delete(keys("a", "")),
         write("u"),
@@ -287,13 +287,13 @@ fn only_rows_between_two_writes_must_fit_in_memory() {
     call(between_writes(15)).expect("it fits");
     assert_eq!(call(between_writes(17)).err(), Some(Status::RESPONSE_TOO_LARGE));
     assert_eq!(call(writes(17)).expect("read from the history").responses.len(), 18);
-    let answer = call(reads(17)).expect("what only reads is read in slices");
+    let answer = call(reads(17)).expect("read-only txns are read in slices");
     assert_eq!((answer.succeeded, answer.responses.len()), (true, 17));
 }
 
-/// The compares of a transaction that only reads, against those of a nested one, which the engine evaluates.
+/// Checks the compares of a read-only transaction against a nested one, which the engine evaluates.
 #[test]
-fn compares_of_ranges_are_the_same_without_the_engine() {
+fn read_only_compares_match_engine_evaluation() {
     use pb::compare::TargetUnion;
     let mut world = World::new();
     for (key, value) in [("a", "1"), ("b", "2"), ("a", "2"), ("c", "2")] {
@@ -334,7 +334,7 @@ fn compares_of_ranges_are_the_same_without_the_engine() {
 }
 
 #[test]
-fn a_reply_of_any_numbers_survives_its_encoding() {
+fn range_responses_round_trip_with_extreme_values() {
     for count in [0, 1, 127, 128, i64::MAX, -1] {
         for more in [false, true] {
             for kvs in [0, 3, APPEND_BYTES] {
@@ -353,7 +353,7 @@ fn a_reply_of_any_numbers_survives_its_encoding() {
 }
 
 #[test]
-fn only_the_outermost_header_of_a_transaction_says_who_answered() {
+fn only_the_outermost_txn_header_identifies_the_member() {
     use pb::request_op::Request as Op;
     use pb::response_op::Response;
     let mut world = World::new();
@@ -375,7 +375,7 @@ fn only_the_outermost_header_of_a_transaction_says_who_answered() {
 }
 
 #[test]
-fn compaction_hides_the_past_once() {
+fn compaction_removes_history_and_cannot_be_repeated() {
     let mut world = World::new();
     put(&mut world, "a", "1");
     put(&mut world, "a", "2");
@@ -394,7 +394,7 @@ fn compaction_hides_the_past_once() {
 }
 
 #[test]
-fn malformed_messages_are_grpcs_own_error() {
+fn malformed_messages_get_grpc_gos_error() {
     let mut world = World::new();
     for bytes in
         [&b"\xff"[..], b"\x0a\x05a", b"\x0b", b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f"]
@@ -416,9 +416,9 @@ fn malformed_messages_are_grpcs_own_error() {
     assert_eq!(end.map(|end| (end.code, end.message)), Some((Code::Internal, text.into())));
 }
 
-/// The decoder refuses deeply nested transactions before the stack overflows.
+/// The decoder rejects deeply nested transactions before the stack overflows.
 #[test]
-fn nesting_without_end_is_refused() {
+fn excessive_nesting_is_rejected() {
     let mut message = Vec::new();
     for _ in 0..20_000 {
         for tag in [0x22, 0x12] {
@@ -436,7 +436,7 @@ fn nesting_without_end_is_refused() {
 }
 
 #[test]
-fn a_streamed_range_merges_to_the_range() {
+fn streamed_chunks_merge_into_the_unary_response() {
     let mut world = World::new();
     for n in 0..57 {
         put(&mut world, &format!("k{n:03}"), "v");
@@ -456,18 +456,18 @@ fn a_streamed_range_merges_to_the_range() {
         let (pieces, end) = pieces(&mut world, &request);
         assert_eq!(end, None);
         assert_eq!(merged(&pieces), range(&mut world, &request), "{request:?}");
-        let (last, before) = pieces.split_last().expect("one at least");
-        let last = last.range_response.as_ref().expect("a piece");
+        let (last, before) = pieces.split_last().expect("at least one");
+        let last = last.range_response.as_ref().expect("a chunk");
         assert!(last.header.is_some());
         for piece in before {
-            let piece = piece.range_response.as_ref().expect("a piece");
+            let piece = piece.range_response.as_ref().expect("a chunk");
             assert!(piece.header.is_none() && piece.count == 0 && !piece.more);
         }
     }
 }
 
 #[test]
-fn a_streamed_range_shows_one_revision() {
+fn a_streamed_range_reads_a_single_revision() {
     let mut world = World::with(crate::api::Settings { max_request_bytes: 1 << 20, ..settings() });
     let value = "v".repeat(64 << 10);
     for n in 0..30 {
@@ -475,19 +475,19 @@ fn a_streamed_range_shows_one_revision() {
     }
     let mut stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());
     world.send(&stream, &all());
-    // The client has received only the first piece when the store changes.
+    // The store changes after the client has received only the first chunk.
     put(&mut world, "k999", "new");
     put(&mut world, "k029", "changed");
     let pieces: Vec<pb::RangeStreamResponse> =
         std::iter::from_fn(|| world.receive_or_end(&mut stream)).collect();
-    assert!(pieces.len() > 1, "the range is too long for one piece");
+    assert!(pieces.len() > 1, "the range is too large for one chunk");
     let whole = merged(&pieces);
     assert_eq!((whole.kvs.len(), whole.count, whole.header), (30, 30, header(31)));
     assert_eq!(whole.kvs[29].value, value);
 }
 
 #[test]
-fn a_slow_reader_of_a_range_holds_it_back_and_its_leaving_ends_it() {
+fn a_streamed_range_has_backpressure_and_stops_on_disconnect() {
     let mut world = World::new();
     let value = "v".repeat(100 << 10);
     for n in 0..100 {
@@ -497,7 +497,7 @@ fn a_slow_reader_of_a_range_holds_it_back_and_its_leaving_ends_it() {
     let mut stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());
     world.send(&stream, &all());
     let read = world.model.asked.len() - asked;
-    assert!(read < 6, "of 40 slices {read} were read");
+    assert!(read < 6, "{read} of 40 slices were read");
     stream.responses = None;
     world.run();
     assert!(!world.serves(&stream));
@@ -505,7 +505,7 @@ fn a_slow_reader_of_a_range_holds_it_back_and_its_leaving_ends_it() {
 }
 
 #[test]
-fn a_short_streamed_range_uses_memory_until_its_client_has_received_it() {
+fn a_small_streamed_range_holds_memory_until_it_is_received() {
     let mut world = World::new();
     put(&mut world, "a", "v");
     let memory = Memory::new(4 << 20, 256 << 20, Duration::MAX).account();
@@ -518,7 +518,7 @@ fn a_short_streamed_range_uses_memory_until_its_client_has_received_it() {
 }
 
 #[test]
-fn a_streamed_range_is_refused_like_a_range() {
+fn a_streamed_range_is_rejected_like_a_unary_one() {
     let mut world = World::new();
     let refused = |world: &mut World, request: &pb::RangeRequest| {
         let (pieces, end) = pieces(world, request);
@@ -539,10 +539,10 @@ fn a_streamed_range_is_refused_like_a_range() {
 }
 
 #[test]
-fn a_client_that_writes_much_leaves_memory_to_the_writes_of_others() {
+fn a_heavy_writer_does_not_starve_other_writers() {
     let mut world = World::new();
     let memory = Memory::new(64 << 20, 256 << 20, Duration::MAX);
-    let (greedy, polite) = (memory.account(), memory.account());
+    let (abusive, normal) = (memory.account(), memory.account());
     let write = |world: &mut World, memory: &Account, bytes: usize| {
         let (key, value) = ("a".into(), vec![0; bytes].into());
         let put = pb::PutRequest { key, value, ..Default::default() };
@@ -550,13 +550,13 @@ fn a_client_that_writes_much_leaves_memory_to_the_writes_of_others() {
         world.start_as(caller, "etcdserverpb.KV/Put", put.encode_to_vec().into())
     };
     world.model.sleeps = true;
-    let mut calls: Vec<_> = (0..50).map(|_| write(&mut world, &greedy, 1_400_000)).collect();
-    calls.push(write(&mut world, &polite, 100_000));
+    let mut calls: Vec<_> = (0..50).map(|_| write(&mut world, &abusive, 1_400_000)).collect();
+    calls.push(write(&mut world, &normal, 100_000));
     world.model.sleeps = false;
     world.run();
     assert!(calls.iter().all(|call| matches!(world.outcome(call), Some(Ok(_)))));
-    let is_short =
+    let is_small =
         |asked: &Request| matches!(asked, Request::Put(put) if put.value.len() == 100_000);
-    let before = world.model.asked.iter().position(is_short).expect("written");
-    assert!(before < 10, "{before} long writes were first");
+    let before = world.model.asked.iter().position(is_small).expect("written");
+    assert!(before < 10, "{before} large writes went first");
 }

@@ -32,16 +32,16 @@ fn the_key_of_a_lock_is_its_name_and_the_lease_in_hexadecimal() {
 }
 
 #[test]
-fn who_holds_a_lock_gets_it_again() {
+fn a_lock_is_reentrant_for_its_lease() {
     let mut world = with_leases(&[1]);
     let first: lockpb::LockResponse = world.call(LOCK, &named("l", 1)).expect("locks");
     let second: lockpb::LockResponse = world.call(LOCK, &named("l", 1)).expect("locks");
     assert_eq!(first, second);
-    assert_eq!(world.model.revision(), 2, "nothing was written for it");
+    assert_eq!(world.model.revision(), 2, "relocking writes nothing");
 }
 
 #[test]
-fn a_lock_without_a_lease_gets_one_of_a_minute() {
+fn a_lock_without_a_lease_gets_a_one_minute_lease() {
     let mut world = World::new();
     let lock: lockpb::LockResponse = world.call(LOCK, &named("l", 0)).expect("locks");
     let granted = world.model.asked.iter().find_map(|request| match request {
@@ -53,7 +53,7 @@ fn a_lock_without_a_lease_gets_one_of_a_minute() {
 }
 
 #[test]
-fn waiters_get_the_lock_in_the_order_of_their_coming() {
+fn waiters_acquire_the_lock_in_arrival_order() {
     let mut world = with_leases(&[1, 2, 3]);
     let calls: Vec<_> = [1, 2, 3].map(|id| world.start(LOCK, &named("l", id))).into();
     let held = |world: &World| -> Vec<bool> {
@@ -64,26 +64,26 @@ fn waiters_get_the_lock_in_the_order_of_their_coming() {
     assert_eq!(held(&world), [true, true, false]);
     unlock(&mut world, "l/2").expect("unlocks");
     assert_eq!(held(&world), [true, true, true]);
-    // The header has the revision at which a waiting client got the lock.
+    // The header has the revision at which the waiter acquired the lock.
     let third = locked(world.outcome(&calls[2]).expect("held"));
     assert_eq!(third.header.map(|header| header.revision), Some(world.model.revision()));
     assert_eq!(world.model.keys(), ["l/3"]);
 }
 
 #[test]
-fn a_departure_wakes_the_next_and_nobody_else() {
+fn unlocking_wakes_only_the_next_waiter() {
     let mut world = with_leases(&[1, 2, 3]);
     for id in [1, 2, 3] {
         world.start(LOCK, &named("l", id));
     }
     let asked = world.model.asked.len();
     unlock(&mut world, "l/1").expect("unlocks");
-    // The unlock, and two reads of the second client: for keys before its own, and for its own key.
+    // The unlock, plus two reads by the second client: its predecessor and its own key.
     assert_eq!(world.model.asked.len() - asked, 3);
 }
 
 #[test]
-fn a_lock_of_another_name_is_another_lock() {
+fn locks_with_different_names_are_independent() {
     let mut world = with_leases(&[1, 2]);
     for (name, lease) in [("l", 1), ("ll", 2), ("l/l", 2), ("", 2), ("l0", 2)] {
         let call = world.start(LOCK, &named(name, lease));
@@ -93,7 +93,7 @@ fn a_lock_of_another_name_is_another_lock() {
 }
 
 #[test]
-fn a_waiter_that_goes_leaves_the_line() {
+fn a_cancelled_waiter_leaves_the_queue() {
     let mut world = with_leases(&[1, 2, 3]);
     let calls: Vec<_> = [1, 2, 3].map(|id| world.start(LOCK, &named("l", id))).into();
     world.cancel(&calls[1]);
@@ -105,7 +105,7 @@ fn a_waiter_that_goes_leaves_the_line() {
 }
 
 #[test]
-fn who_holds_the_lock_keeps_it_when_the_call_is_over() {
+fn a_lock_outlives_the_call_that_acquired_it() {
     let mut world = with_leases(&[1, 2]);
     let first = world.start(LOCK, &named("l", 1));
     world.cancel(&first);
@@ -132,7 +132,7 @@ fn a_key_that_was_created_again_waits_behind_the_others() {
 }
 
 #[test]
-fn a_lease_that_ends_gives_the_lock_on_and_ends_its_waiter() {
+fn revoking_a_lease_releases_its_lock_or_fails_its_waiter() {
     let mut world = with_leases(&[1, 2, 3]);
     let calls: Vec<_> = [1, 2, 3].map(|id| world.start(LOCK, &named("l", id))).into();
     let revoke = |world: &mut World, id| {
@@ -140,7 +140,7 @@ fn a_lease_that_ends_gives_the_lock_on_and_ends_its_waiter() {
         let _: pb::LeaseRevokeResponse =
             world.call(path, &pb::LeaseRevokeRequest { id }).expect("revokes");
     };
-    // The second client continues to wait, because it checks its own key only at the end.
+    // The second client keeps waiting: it checks its own key only once it has no predecessor.
     revoke(&mut world, 2);
     assert!(world.outcome(&calls[1]).is_none());
     revoke(&mut world, 1);
@@ -149,7 +149,7 @@ fn a_lease_that_ends_gives_the_lock_on_and_ends_its_waiter() {
 }
 
 #[test]
-fn a_wait_survives_the_compaction_of_what_it_waits_for() {
+fn a_waiter_survives_compaction() {
     let mut world = with_leases(&[1, 2]);
     world.start(LOCK, &named("l", 1));
     let second = world.start(LOCK, &named("l", 2));
@@ -160,7 +160,7 @@ fn a_wait_survives_the_compaction_of_what_it_waits_for() {
     assert!(world.outcome(&second).is_some_and(|answer| answer.is_ok()));
 }
 
-/// All texts and codes are those of etcd 3.7.3.
+/// The expected messages and codes are those of etcd 3.7.3.
 #[test]
 fn errors_pass_through_with_the_code_unknown() {
     let mut world = World::new();
@@ -173,13 +173,13 @@ fn errors_pass_through_with_the_code_unknown() {
     world.model.refuses = Some(Error::NoLeader);
     let refused = world.call::<lockpb::LockResponse>(LOCK, &named("l", 77));
     assert_eq!(refused.err(), unknown("etcdserver: no leader"));
-    // A message that cannot be decoded is an error of the call, which keeps its code.
+    // A decoding error belongs to the call itself and keeps its code.
     let refused = world.call_bytes(LOCK, Bytes::from_static(b"\xff"));
     assert!(refused.is_err());
 }
 
 #[test]
-fn a_waiter_is_told_when_the_member_stops() {
+fn a_waiter_fails_when_the_member_stops() {
     let mut world = with_leases(&[1, 2]);
     world.start(LOCK, &named("l", 1));
     let second = world.start(LOCK, &named("l", 2));

@@ -3,30 +3,29 @@ use std::task::{Context, Poll, Waker};
 
 use super::*;
 
-/// With this timeout, no request waits for a whole round.
 const WAITING_BYTES_MAX: usize = 256 << 20;
 const LONG: Duration = Duration::from_secs(3600);
 
-type Wished = Pin<Box<dyn Future<Output = Result<Held, Status>>>>;
+type PendingReservation = Pin<Box<dyn Future<Output = Result<Held, Status>>>>;
 
-fn hold(account: &Account, bytes: usize, request_bytes: usize) -> Wished {
+fn hold(account: &Account, bytes: usize, request_bytes: usize) -> PendingReservation {
     let account = account.clone();
     Box::pin(async move { account.hold(bytes, request_bytes).await })
 }
 
-fn wish(account: &Account, bytes: usize) -> Wished {
-    let mut wished = hold(account, bytes, 0);
-    assert!(poll(&mut wished).is_none(), "it waits");
-    wished
+fn wish(account: &Account, bytes: usize) -> PendingReservation {
+    let mut pending = hold(account, bytes, 0);
+    assert!(poll(&mut pending).is_none(), "it waits");
+    pending
 }
 
 fn now(account: &Account, bytes: usize) -> Held {
-    poll(&mut hold(account, bytes, 0)).expect("there is room")
+    poll(&mut hold(account, bytes, 0)).expect("memory is available")
 }
 
-fn poll(wished: &mut Wished) -> Option<Held> {
-    match wished.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(held) => Some(held.expect("few bytes wait")),
+fn poll(pending: &mut PendingReservation) -> Option<Held> {
+    match pending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(held) => Some(held.expect("the queue has room")),
         Poll::Pending => None,
     }
 }
@@ -38,13 +37,13 @@ fn nobody_holds_more_than_is_left_for_others() {
     let mut first: Vec<Held> = (0..4).map(|_| now(&one, 10)).collect();
     let mut more = wish(&one, 10);
     let _theirs = now(&other, 25);
-    // One of four is released, but now another connection has memory, too.
+    // One of the four is released, but another connection now holds memory too.
     drop(first.pop());
     assert!(poll(&mut more).is_none());
     first.truncate(2);
-    let more = poll(&mut more).expect("its turn");
+    let more = poll(&mut more).expect("granted");
     assert_eq!(memory.0.used.get(), 55);
-    // The answer is longer than expected.
+    // The response is larger than expected.
     let more = more.sends(60);
     assert_eq!(memory.0.used.get(), 105);
     let mut third = wish(&memory.account(), 1);
@@ -53,11 +52,11 @@ fn nobody_holds_more_than_is_left_for_others() {
 }
 
 #[test]
-fn many_connections_that_take_all_they_may_leave_some_for_a_new_one() {
+fn many_saturated_connections_leave_room_for_a_new_one() {
     let memory = Memory::new(1000, WAITING_BYTES_MAX, LONG);
-    let greedy: Vec<Account> = (0..50).map(|_| memory.account()).collect();
+    let abusive: Vec<Account> = (0..50).map(|_| memory.account()).collect();
     let mut held = Vec::new();
-    for account in &greedy {
+    for account in &abusive {
         while let Some(more) = poll(&mut hold(account, 1, 0)) {
             held.push(more);
         }
@@ -85,7 +84,7 @@ fn requests_are_served_in_order_and_leave_nothing_behind() {
 }
 
 #[test]
-fn a_small_request_overtakes_a_large_one_but_not_for_ever() {
+fn small_requests_overtake_a_large_one_but_do_not_starve_it() {
     for (timeout, overtakes) in [(LONG, true), (Duration::ZERO, false)] {
         let memory = Memory::new(100, WAITING_BYTES_MAX, timeout);
         let all = now(&memory.account(), 100);
@@ -99,15 +98,17 @@ fn a_small_request_overtakes_a_large_one_but_not_for_ever() {
 }
 
 #[test]
-fn waiting_requests_have_a_limit_that_leaves_some_for_others() {
+fn one_connection_cannot_fill_the_wait_queue() {
     let memory = Memory::new(100, WAITING_BYTES_MAX, LONG);
     let (one, other) = (memory.account(), memory.account());
     let _all = now(&one, 100);
-    let waits =
-        |wished: &mut Wished| match wished.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(held) => held.expect_err("no memory") != Status::TOO_MANY_REQUESTS,
-            Poll::Pending => true,
-        };
+    let waits = |pending: &mut PendingReservation| match pending
+        .as_mut()
+        .poll(&mut Context::from_waker(Waker::noop()))
+    {
+        Poll::Ready(held) => held.expect_err("no memory") != Status::TOO_MANY_REQUESTS,
+        Poll::Pending => true,
+    };
     let mut half = hold(&one, 1, WAITING_BYTES_MAX / 2);
     assert!(waits(&mut half));
     assert!(!waits(&mut hold(&one, 1, 1)));
@@ -117,16 +118,16 @@ fn waiting_requests_have_a_limit_that_leaves_some_for_others() {
 }
 
 #[test]
-fn a_client_that_needs_too_long_for_a_quarter_of_an_answer_is_noticed() {
+fn a_client_must_receive_each_quarter_of_a_response_in_time() {
     let account = Memory::new(100, WAITING_BYTES_MAX, LONG).account();
     let is_noticed = |rounds| (0..rounds).any(|_| account.begin_round());
     let waits = now(&account, 1);
-    assert!(!account.is_sending() && !is_noticed(2 * PATIENT_ROUNDS_MAX), "it is still being made");
+    assert!(!account.is_sending() && !is_noticed(2 * PATIENT_ROUNDS_MAX), "not being sent yet");
     let (one, other) = (waits.sends(8), now(&account, 1).sends(1));
     assert!(account.is_sending() && !is_noticed(PATIENT_ROUNDS_MAX));
     one.received(1);
     other.received(1);
-    assert!(account.begin_round(), "an eighth of the first answer");
+    assert!(account.begin_round(), "only an eighth of the first response");
     one.received(1);
     other.received(1);
     assert!(!is_noticed(PATIENT_ROUNDS_MAX));
@@ -137,8 +138,8 @@ fn a_client_that_needs_too_long_for_a_quarter_of_an_answer_is_noticed() {
 }
 
 #[test]
-fn the_client_of_a_backup_may_pause_for_longer() {
-    // Each waiting request has waited for a round of this length.
+fn a_backup_client_may_stall_for_longer() {
+    // With a zero timeout, every waiter has waited for a full round.
     let memory = Memory::new(100, WAITING_BYTES_MAX, Duration::ZERO);
     let account = memory.account();
     let backup = now(&account, 1).sends_backup();
@@ -155,17 +156,17 @@ fn the_client_of_a_backup_may_pause_for_longer() {
 }
 
 #[test]
-fn a_slow_client_is_noticed_earlier_while_others_get_nothing() {
-    // Each waiting request has waited for a round of this length.
+fn a_slow_client_times_out_sooner_while_it_blocks_others() {
+    // With a zero timeout, every waiter has waited for a full round.
     let memory = Memory::new(100, WAITING_BYTES_MAX, Duration::ZERO);
     let (slow, other) = (memory.account(), memory.account());
     let held = now(&slow, 50).sends(50);
     let more = wish(&slow, 10);
-    assert!(!slow.begin_round() && !slow.begin_round(), "it waits for itself");
+    assert!(!slow.begin_round() && !slow.begin_round(), "it only blocks itself");
     let waits = wish(&other, 60);
     assert!(slow.begin_round());
     held.received(20);
-    assert!(!slow.begin_round(), "it has received more in the last round");
+    assert!(!slow.begin_round(), "it made progress in the last round");
     assert!(slow.begin_round());
     drop(waits);
     assert!(!slow.begin_round());
@@ -173,8 +174,8 @@ fn a_slow_client_is_noticed_earlier_while_others_get_nothing() {
 }
 
 #[test]
-fn a_slow_client_is_not_closed_for_one_that_has_much_memory_itself() {
-    // Each waiting request has waited for a round of this length.
+fn a_waiter_with_a_large_reservation_does_not_evict_a_slow_client() {
+    // With a zero timeout, every waiter has waited for a full round.
     let memory = Memory::new(1000, WAITING_BYTES_MAX, Duration::ZERO);
     let (slow, large, small) = (memory.account(), memory.account(), memory.account());
     let _held = [now(&slow, 400).sends(400), now(&large, 200).sends(200)];
@@ -185,7 +186,7 @@ fn a_slow_client_is_not_closed_for_one_that_has_much_memory_itself() {
 }
 
 #[test]
-fn a_slow_client_has_more_time_if_those_that_wait_have_as_much_as_it() {
+fn a_slow_client_gets_more_time_if_waiters_hold_as_much_memory() {
     let memory = Memory::new(1000, WAITING_BYTES_MAX, Duration::ZERO);
     let accounts: Vec<Account> = (0..18).map(|_| memory.account()).collect();
     let _held: Vec<Held> = accounts.iter().map(|account| now(account, 50).sends(50)).collect();
@@ -195,7 +196,7 @@ fn a_slow_client_has_more_time_if_those_that_wait_have_as_much_as_it() {
 }
 
 #[test]
-fn short_answers_never_wait_unless_the_connection_has_others() {
+fn small_responses_never_wait_on_an_idle_connection() {
     let memory = Memory::new(SMALL_PARTS, WAITING_BYTES_MAX, LONG);
     let _all = now(&memory.account(), SMALL_PARTS);
     let _waits = wish(&memory.account(), 2);
@@ -209,7 +210,7 @@ fn a_request_that_needs_less_is_found_behind_many_that_need_more() {
     let memory = Memory::new(1000, WAITING_BYTES_MAX, LONG);
     let held = now(&memory.account(), 1000);
     let wishes = |bytes| wish(&memory.account(), bytes);
-    let _large: Vec<Wished> = (0..OVERTAKEN_MAX / 2).map(|_| wishes(500)).collect();
+    let _large: Vec<PendingReservation> = (0..OVERTAKEN_MAX / 2).map(|_| wishes(500)).collect();
     let held = held.sends(600);
     let mut small = wishes(401);
     let _held = held.sends(599);

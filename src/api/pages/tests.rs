@@ -18,7 +18,7 @@ fn failed(body: &str) -> Option<(u16, String)> {
     Some((503, body.to_owned()))
 }
 
-/// The bodies are those of etcd 3.7.3, except for the order of the checks, which is random in etcd.
+/// The expected bodies are those of etcd 3.7.3, except that etcd orders the checks randomly.
 #[test]
 fn a_member_that_serves_is_healthy_alive_and_ready() {
     let mut world = World::new();
@@ -43,7 +43,7 @@ fn a_member_that_serves_is_healthy_alive_and_ready() {
 }
 
 #[test]
-fn other_paths_are_no_pages() {
+fn unknown_paths_are_not_found() {
     let mut world = World::new();
     for path in [
         "",
@@ -65,7 +65,7 @@ fn other_paths_are_no_pages() {
 }
 
 #[test]
-fn without_a_leader_the_pages_say_what_fails() {
+fn without_a_leader_the_failing_checks_are_reported() {
     let mut world = World::new();
     world.model.serves = false;
     world.model.refuses = Some(Error::NoLeader);
@@ -82,7 +82,7 @@ fn without_a_leader_the_pages_say_what_fails() {
 }
 
 #[test]
-fn a_full_disk_is_shown_and_is_no_failure() {
+fn a_full_disk_is_reported_but_is_not_a_failure() {
     let mut world = World::new();
     world.model.is_disk_full = true;
     let text = r#"{"health":"true","reason":"the disk of this member is full"}"#;
@@ -91,7 +91,7 @@ fn a_full_disk_is_shown_and_is_no_failure() {
 }
 
 #[test]
-fn alarms_make_a_member_unhealthy_and_damage_makes_it_not_ready() {
+fn alarms_fail_health_and_corruption_fails_readiness() {
     let mut world = World::new();
     let world = &mut world;
     world.model.alarms.set(1, 5, true);
@@ -118,7 +118,7 @@ fn alarms_make_a_member_unhealthy_and_damage_makes_it_not_ready() {
 }
 
 #[test]
-fn a_member_whose_disk_hangs_is_alive_but_not_ready() {
+fn a_member_with_a_stalled_disk_is_alive_but_not_ready() {
     let core = Arc::new(metrics::Core::default());
     let cores = Arc::new([Arc::clone(&core)]);
     let mut world = World::with(Settings { cores, ..settings() });
@@ -128,7 +128,7 @@ fn a_member_whose_disk_hangs_is_alive_but_not_ready() {
     core.wal_unfinished_since_ms.set(now_ms - 999);
     assert_eq!(page(world, "/readyz", ""), ok("ok\n"));
     core.wal_unfinished_since_ms.set(now_ms - 2500);
-    let reason = "a write to the disk of this member has not ended for 2.5s";
+    let reason = "a disk write on this member has been stalled for 2.5s";
     let line = format!("[-]disk_write failed: {reason}\n\n");
     assert_eq!(page(world, "/readyz", ""), failed(&line));
     assert_eq!(page(world, "/readyz", "exclude=disk_write"), ok("ok\n"));
@@ -141,7 +141,7 @@ fn a_member_whose_disk_hangs_is_alive_but_not_ready() {
 }
 
 #[test]
-fn a_read_that_fails_is_the_reason() {
+fn health_reports_a_failed_read() {
     let mut world = World::new();
     world.queue.close(Error::Stopped);
     let page = page(&mut world, "/health", "serializable=true");
@@ -150,7 +150,7 @@ fn a_read_that_fails_is_the_reason() {
 }
 
 #[test]
-fn query_strings_are_read_as_go_reads_them() {
+fn query_strings_are_parsed_as_in_go() {
     let all = |query, name| values(query, name).collect::<Vec<_>>();
     assert_eq!(all("a=1&b=2&a=3&a", "a"), ["1", "3", ""]);
     assert_eq!(all("x=a+b%20c%2B", "x"), ["a b c+"]);

@@ -1,6 +1,5 @@
-//! Test doubles for the API: an executor that polls only tasks that were woken, so that a missing wake-up makes the
-//! test fail, and a simple engine, which is a map with its whole history. Transactions are evaluated by the real
-//! code.
+//! Test doubles for the API. The executor polls only woken tasks, so a missed wakeup fails the
+//! test. The engine is a simple map with full history, but uses the real transaction code.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -42,7 +41,7 @@ use crate::watch::{StreamId, WatchInput};
 pub const IDENTITY: Identity = Identity { cluster_id: 0x77, member_id: 0x1234_5678_9abc };
 pub const TERM: u64 = 3;
 
-/// A member for tests, which runs in one thread.
+/// A single-threaded test member.
 pub struct World {
     pub api: Rc<Api>,
     pub queue: Rc<RequestQueue>,
@@ -63,18 +62,18 @@ impl Wake for Woken {
     }
 }
 
-/// A unary call that may not be answered yet.
+/// A unary call that may still be pending.
 pub struct Call {
     task: usize,
     outcome: Rc<RefCell<Option<Result<Bytes, Status>>>>,
 }
 
-/// The client's side of a streaming call.
+/// The client side of a streaming call.
 pub struct Stream {
     task: usize,
     pub requests: Option<Responses>,
     pub responses: Option<Requests>,
-    /// The status with which the call failed, after it was read. `None` for success.
+    /// The call's error status, once it has been read. `None` on success.
     pub end: Option<Status>,
 }
 
@@ -116,7 +115,7 @@ impl World {
         World::make(settings, None)
     }
 
-    /// A member with backups.
+    /// A member with a backup source.
     pub fn with_source(source: Option<Rc<dyn Source>>) -> World {
         World::make(settings(), source)
     }
@@ -131,7 +130,7 @@ impl World {
         World { api, queue, model: Model::new(), tasks: Vec::new() }
     }
 
-    /// Calls a method, which must answer at once.
+    /// Calls a method, which must complete immediately.
     pub fn call<R: Message + Default>(
         &mut self,
         path: &str,
@@ -139,21 +138,21 @@ impl World {
     ) -> Result<R, Status> {
         let call = self.start(path, request);
         let answer = self.outcome(&call).unwrap_or_else(|| panic!("{path} waits"));
-        answer.map(|bytes| R::decode(bytes).expect("an answer decodes"))
+        answer.map(|bytes| R::decode(bytes).expect("a valid response"))
     }
 
-    /// As [`World::call`], with an encoded request.
+    /// Like [`World::call`], with an encoded request.
     pub fn call_bytes(&mut self, path: &str, request: Bytes) -> Result<Bytes, Status> {
         let call = self.start_as(Caller::default(), path, request);
         self.outcome(&call).unwrap_or_else(|| panic!("{path} waits"))
     }
 
-    /// Begins a call, and runs all tasks.
+    /// Starts a call and runs all tasks.
     pub fn start(&mut self, path: &str, request: &impl Message) -> Call {
         self.start_as(Caller::default(), path, request.encode_to_vec().into())
     }
 
-    /// Begins a call of this caller with an encoded request.
+    /// Like [`World::start`], with a specific caller and an encoded request.
     pub fn start_as(&mut self, caller: Caller, path: &str, request: Bytes) -> Call {
         let outcome = Rc::new(RefCell::new(None));
         let set = Rc::clone(&outcome);
@@ -169,18 +168,16 @@ impl World {
         Call { task, outcome }
     }
 
-    /// The result of a call, if it has ended.
+    /// The call's result, if it has completed.
     pub fn outcome(&self, call: &Call) -> Option<Result<Bytes, Status>> {
         call.outcome.borrow().clone()
     }
 
-    /// Cancels a call.
     pub fn cancel(&mut self, call: &Call) {
         self.tasks[call.task] = None;
         self.run();
     }
 
-    /// Opens a stream.
     pub fn open(&mut self, path: &str, caller: Caller) -> Stream {
         let (requests, handler_requests) = pair();
         let (handler_responses, responses) = pair();
@@ -191,7 +188,6 @@ impl World {
         Stream { task, requests: Some(requests), responses: Some(responses), end: None }
     }
 
-    /// Sends a message on a stream.
     pub fn send(&mut self, stream: &Stream, message: &impl Message) {
         self.send_bytes(stream, message.encode_to_vec().into());
     }
@@ -201,19 +197,19 @@ impl World {
         self.run();
     }
 
-    /// Ends the client's side of a stream.
+    /// Half-closes the stream from the client side.
     pub fn close_send(&mut self, stream: &mut Stream) {
         stream.requests = None;
         self.run();
     }
 
-    /// The next message on a stream; `None` if there is none now, or the stream has ended.
+    /// Returns the next message, or `None` if there is none yet or the stream is closed.
     pub fn receive<R: Message + Default>(&mut self, stream: &mut Stream) -> Option<R> {
         let responses = stream.responses.as_mut().expect("open");
         let next = responses.poll_next(&mut Context::from_waker(Waker::noop()));
         self.run();
         match next {
-            Poll::Ready(Some(Ok(message))) => Some(R::decode(message).expect("an answer decodes")),
+            Poll::Ready(Some(Ok(message))) => Some(R::decode(message).expect("a valid response")),
             Poll::Ready(Some(Err(status))) => {
                 stream.end = Some(status);
                 None
@@ -222,19 +218,19 @@ impl World {
         }
     }
 
-    /// As [`World::receive`], but fails if the call waits.
+    /// Like [`World::receive`], but panics if the call is pending.
     pub fn receive_or_end<R: Message + Default>(&mut self, stream: &mut Stream) -> Option<R> {
         let next = self.receive(stream);
         assert!(next.is_some() || !self.serves(stream), "the call waits");
         next
     }
 
-    /// Whether the handler of a stream still runs.
+    /// Whether the stream's handler is still running.
     pub fn serves(&self, stream: &Stream) -> bool {
         self.tasks[stream.task].is_some()
     }
 
-    /// Requests a page.
+    /// Requests an HTTP endpoint.
     pub fn page(&mut self, path: &str, query: &str) -> Option<Page> {
         let outcome = Rc::new(RefCell::new(None));
         let set = Rc::clone(&outcome);
@@ -253,23 +249,23 @@ impl World {
         self.tasks.len() - 1
     }
 
-    /// Runs the tasks and the engine until nothing is left to do.
+    /// Runs the tasks and the engine until both are idle.
     pub fn run(&mut self) {
         loop {
-            let mut moved = false;
+            let mut progressed = false;
             for slot in &mut self.tasks {
                 let Some(task) = slot else { continue };
                 if !task.woken.0.swap(false, Ordering::Relaxed) {
                     continue;
                 }
-                moved = true;
+                progressed = true;
                 let waker = Waker::from(Arc::clone(&task.woken));
                 if task.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                     *slot = None;
                 }
             }
             let inbox = if self.model.sleeps { Inbox::default() } else { self.queue.take() };
-            moved |= !inbox.is_empty();
+            progressed |= !inbox.is_empty();
             for (id, request) in inbox.requests {
                 self.model.asked.push(request.clone());
                 let admitted = self.model.auth.admit(id.permit).map_err(Error::from);
@@ -283,14 +279,14 @@ impl World {
             for (id, response) in self.model.responses.drain(..) {
                 self.queue.deliver_watch(id, response.encode_to_vec().into());
             }
-            if !moved {
+            if !progressed {
                 return;
             }
         }
     }
 }
 
-/// The whole message of an answer.
+/// Collects a response into one buffer.
 async fn whole(answer: Response) -> Bytes {
     let mut long = match answer {
         Response::Whole(message, _) => return message,
@@ -300,14 +296,13 @@ async fn whole(answer: Response) -> Bytes {
     while let Some(piece) = long.pieces.next().await {
         message.extend_from_slice(&piece.expect("the rest can be read"));
     }
-    assert_eq!(message.len(), long.len_bytes as usize, "what was announced");
+    assert_eq!(message.len(), long.len_bytes as usize, "the announced length");
     message.freeze()
 }
 
-/// The engine: a map with its history.
+/// A fake engine: a map with history.
 pub struct Model {
     state: Gathered,
-    /// All events.
     history: Vec<Event>,
     leases: BTreeMap<LeaseId, i64>,
     pub alarms: Alarms,
@@ -317,15 +312,15 @@ pub struct Model {
     responses: Vec<(StreamId, pb::WatchResponse)>,
     /// All requests, in order.
     pub asked: Vec<Request>,
-    /// If set, all requests get this error.
+    /// If set, all requests fail with this error.
     pub refuses: Option<Error>,
-    /// Whether the status has a leader.
+    /// Whether the status reports a leader.
     pub serves: bool,
-    /// While this is set, nothing is answered.
+    /// While set, no requests are processed.
     pub sleeps: bool,
     /// Bytes that streams reported as sent.
     pub sent_bytes: usize,
-    /// Streams that were closed.
+    /// Number of watch streams closed.
     pub closed: usize,
 }
 
@@ -359,12 +354,10 @@ impl Model {
         }
     }
 
-    /// The newest revision.
     pub fn revision(&self) -> i64 {
         self.state.current.0
     }
 
-    /// All keys.
     pub fn keys(&self) -> Vec<String> {
         let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
         self.state.newest.keys().map(text).collect()
@@ -472,7 +465,7 @@ impl Model {
             | Request::Watermark => Reply::Done,
             Request::Members(_) => Reply::Members(Vec::new()),
             Request::PeerHash { .. } => unreachable!("there is one member"),
-            Request::Import(_) => unreachable!("it follows no cluster"),
+            Request::Import(_) => unreachable!("not a standby"),
         };
         Ok(self.answer(reply))
     }
@@ -491,7 +484,7 @@ impl Model {
         }
     }
 
-    /// A shard with the keys of a revision.
+    /// Builds a shard with the keys as of revision `at`.
     fn shard_at(&self, at: Revision) -> Shard {
         let mut rows: Vec<_> = self.state.past[&at].iter().collect();
         rows.sort_by_key(|(_, row)| row.modified);

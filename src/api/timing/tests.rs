@@ -14,7 +14,7 @@ fn method_of(name: &str) -> &'static Method {
 }
 
 #[test]
-fn the_first_key_is_found_in_the_beginning_of_a_request() {
+fn the_first_key_is_found_in_a_truncated_request() {
     use pb::request_op::Request as Op;
     let long = vec![b'x'; 1000];
     let put = pb::PutRequest { key: "k".into(), value: long.clone().into(), ..Default::default() };
@@ -46,7 +46,7 @@ fn the_first_key_is_found_in_the_beginning_of_a_request() {
     let long = long.encode_to_vec();
     let (key, _) = keys(method_of("Put"), &long[..HEAD_BYTES]).expect("a key");
     assert!(key.len() > 200 && key.iter().all(|byte| *byte == b'x'));
-    // Whatever a client sends.
+    // Arbitrary input must not cause a panic.
     for len in 0..64_u8 {
         let noise: Vec<u8> = (0..len).map(|at| at.wrapping_mul(len).wrapping_add(10)).collect();
         METHODS
@@ -59,7 +59,7 @@ thread_local! {
     static LOGGED: RefCell<Vec<SlowRequest>> = RefCell::default();
 }
 
-/// A member with one core, where a put is answered after some milliseconds.
+/// A single-core member with a simulated timeline for puts.
 struct Bench {
     world: World,
     core: Arc<metrics::Core>,
@@ -83,20 +83,20 @@ impl Bench {
         self.began + Duration::from_millis(ms)
     }
 
-    /// Notes the state of the core at a time, as in [`Progress`](metrics::Progress).
+    /// Records the core's [`Progress`](metrics::Progress) at time `ms`.
     fn mark(&self, ms: u64, taken: u64, counter: i64, durable: u64, watermark: i64) {
         let mark = Mark { at: self.at(ms), taken, counter, logged: 1, durable, watermark };
         self.core.progress.lock().expect("not poisoned").note(mark);
     }
 
-    /// Puts a key. The request arrives after 10 ms, and its answer is ready after `ended_ms`.
+    /// Puts a key. The request arrives at 10 ms, and its response is ready at `ended_ms`.
     fn put(&mut self, ended_ms: u64) {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         self.world.api.queue.set_turn_ended(self.at(ended_ms));
         let caller = Caller { arrived: Some(self.at(10)), ..Caller::default() };
         let put = put.encode_to_vec().into();
         let call = self.world.start_as(caller, "etcdserverpb.KV/Put", put);
-        self.world.outcome(&call).expect("answered").expect("done");
+        self.world.outcome(&call).expect("completed").expect("done");
     }
 
     fn slow(&self) -> Vec<SlowRequest> {
@@ -105,12 +105,12 @@ impl Bench {
 }
 
 #[test]
-fn the_time_of_a_slow_write_is_divided() {
+fn a_slow_writes_latency_is_broken_down_by_phase() {
     for (others, disk_ms, replication_ms) in [(&[][..], 25, 0), (&[7], 10, 15)] {
         let mut bench = Bench::new(others);
         bench.mark(5, 0, 1, 1, 1);
         bench.mark(15, u64::MAX, 1, 1, 1);
-        // The server has held it back until here.
+        // The request was queued until this point.
         bench.mark(30, u64::MAX, 2, 0, 1);
         bench.mark(40, u64::MAX, 2, 1, 1);
         bench.mark(55, u64::MAX, 2, 1, 2);
@@ -141,7 +141,7 @@ fn fast_requests_are_only_counted_and_very_slow_ones_are_logged() {
 }
 
 #[test]
-fn a_request_that_its_client_has_cancelled_is_noted() {
+fn a_cancelled_request_is_recorded() {
     let bench = Bench::new(&[]);
     let api = &bench.world.api;
     let caller = Caller { arrived: Some(bench.began), ..Caller::default() };
@@ -159,7 +159,7 @@ fn a_request_that_its_client_has_cancelled_is_noted() {
 }
 
 #[test]
-fn the_list_can_be_limited_to_a_time() {
+fn slow_requests_can_be_filtered_by_time() {
     let mut bench = Bench::new(&[]);
     // From 90 to 60 seconds ago.
     bench.began -= Duration::from_secs(90);

@@ -13,7 +13,7 @@ use crate::api::{Caller, Settings};
 use crate::config::JwtOptions;
 use crate::redo::Auth;
 
-/// A message with a text in each field that can have one.
+/// Builds a message with every string and bytes field filled in.
 fn sample(shape: &'static Shape) -> Vec<u8> {
     const TEXT: &[u8] = b"http://x:1";
     let mut message = Vec::new();
@@ -34,7 +34,7 @@ fn sample(shape: &'static Shape) -> Vec<u8> {
 }
 
 #[test]
-fn no_call_accepts_a_signed_token_from_before_a_change_of_the_password() {
+fn a_password_change_invalidates_signed_tokens_for_every_method() {
     let directory = tempfile::tempdir().expect("a directory");
     let secret = directory.path().join("secret");
     fs::write(&secret, "many letters").expect("written");
@@ -57,7 +57,7 @@ fn no_call_accepts_a_signed_token_from_before_a_change_of_the_password() {
     let list = "etcdserverpb.Auth/UserList";
     set_password(&mut world, 4, "old");
     let call = world.start_as(caller(), list, Vec::new().into());
-    assert!(world.outcome(&call).expect("an answer").is_ok(), "the token is valid");
+    assert!(world.outcome(&call).expect("a response").is_ok(), "the token is valid");
 
     set_password(&mut world, 5, "new");
     for method in METHODS {
@@ -76,7 +76,7 @@ fn no_call_accepts_a_signed_token_from_before_a_change_of_the_password() {
             let answer = world.receive_or_end::<WatchResponse>(&mut stream);
             match answer {
                 Some(answer) => answer.cancel_reason,
-                // As in etcd, this stream ends without a reason.
+                // As in etcd, this stream closes without an error.
                 None if method.name == "Observe" => continue,
                 None => stream.end.expect(&path).message.into_owned(),
             }
