@@ -1,5 +1,5 @@
-//! Which web pages may use the JSON gateway and the HTTP pages: `--cors` and `--host-whitelist`. Both protect users of
-//! browsers. Other clients can send any header.
+//! Controls which websites may use the JSON gateway and the HTTP endpoints (`--cors` and
+//! `--host-whitelist`). This protects only browser users: other clients can send any header.
 
 use http::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use http::request::Parts;
@@ -8,20 +8,20 @@ use http::{Request, Response, StatusCode};
 use super::body::Body;
 use super::{pages, site};
 
-/// See the module's documentation. An empty list allows everything.
+/// The allow lists. An empty list allows everything.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// `--cors`: the origins whose pages may read answers.
+    /// `--cors`: origins that may read responses.
     pub origins: Vec<String>,
-    /// `--host-whitelist`: the names and addresses of this member.
+    /// `--host-whitelist`: this member's host names and addresses.
     pub hosts: Vec<String>,
     /// `--enable-grpc-gateway=false`: nothing is served under `/v3/`.
     pub no_gateway: bool,
 }
 
 impl Access {
-    /// Refuses a request without TLS for a host that is not in the list. Its page may come from another server, whose name
-    /// points to this member now (CVE-2018-5702).
+    /// Rejects a plaintext request for an unlisted host. It may come from another server's page
+    /// whose host name now resolves to this member (DNS rebinding, CVE-2018-5702).
     pub(super) fn refusal<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         if self.hosts.is_empty() {
             return None;
@@ -32,7 +32,7 @@ impl Access {
         if self.hosts.iter().any(|allowed| allowed == host) {
             return None;
         }
-        // No name is longer, and the answer repeats it.
+        // The response echoes the host, so truncate it to the maximum length of a DNS name.
         let host = &host[..host.floor_char_boundary(255)];
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         let text = format!(
@@ -46,13 +46,13 @@ impl Access {
         Some(pages::text(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Whether the page of another site has caused this request, and `--cors` does not name that site.
+    /// Whether this is a cross-site request from an origin that `--cors` does not list.
     pub(super) fn is_foreign(&self, request: &Parts) -> bool {
         let is_named = !self.origins.is_empty() && self.origin(&request.headers).is_some();
         !is_named && site::is_foreign(&request.headers, &request.uri)
     }
 
-    /// The origin that may read the answer to a request with these headers; `None` if there is none.
+    /// The origin allowed to read the response to a request with these headers, if any.
     pub(super) fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if self.origins.is_empty() {
             return Some(HeaderValue::from_static("*"));
@@ -65,7 +65,7 @@ impl Access {
     }
 }
 
-/// Removes the port from `host:port`.
+/// Strips the port from `host:port`.
 fn host_of(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, _)) if host.starts_with('[') && host.ends_with(']') => &host[1..host.len() - 1],
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_repeats_no_more_than_a_name() {
+    fn a_rejection_truncates_the_echoed_host() {
         let access = Access { hosts: vec!["a.example".to_owned()], ..Access::default() };
         let request = Request::get("/").header(HOST, "x".repeat(5000)).body(()).expect("a request");
         let refusal = access.refusal(&request).expect("an unknown host");
@@ -118,14 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_a_site_in_the_list_may_write() {
+    fn a_listed_origin_may_write() {
         let is_foreign = |origins: &[&str]| {
             let origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
             let request = Request::put("http://member:2379/").header(ORIGIN, "http://a.example");
             let (parts, ()) = request.body(()).expect("a request").into_parts();
             Access { origins, ..Access::default() }.is_foreign(&parts)
         };
-        assert!(is_foreign(&[]), "`*` only allows to read answers");
+        assert!(is_foreign(&[]), "`*` only allows reading responses");
         assert!(is_foreign(&["http://b.example"]));
         assert!(!is_foreign(&["http://b.example", "http://a.example"]));
     }

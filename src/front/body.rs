@@ -1,5 +1,6 @@
-//! Response bodies: empty, a whole page, one framed message with its trailers, a long answer
-//! ([`Long`]), or a stream ([`Relay`]). This module knows how gRPC frames look, not what is in them.
+//! Response bodies: empty, a single buffer, one framed message with trailers, a large response
+//! ([`Long`]), or a stream ([`Relay`]). This module knows gRPC's framing, but not the messages
+//! inside.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -16,29 +17,29 @@ use super::relay::Relay;
 use crate::api::memory::{Account, Held};
 use crate::api::status::Status;
 
-/// Length of a gRPC frame's header: one byte of flags, four bytes of message length.
+/// Size of a gRPC frame header: one byte of flags and four bytes of message length.
 pub(super) const FRAME_HEAD_BYTES: usize = 5;
 
-/// A piece of a body. The frame's header is a field of its own, so that the message need not be copied.
+/// A chunk of a body. The frame header is stored separately to avoid copying the message.
 #[derive(Debug)]
 pub struct Chunk {
     head: [u8; FRAME_HEAD_BYTES],
     /// How many bytes of the header have been consumed.
     at: u8,
     rest: Bytes,
-    /// Answer memory that stays reserved until the chunk has been sent.
+    /// Response memory that stays reserved until the chunk has been sent.
     held: Held,
-    /// Tells its body that it has been sent.
+    /// Notifies the body, on drop, that the chunk has been sent.
     _unsent: Option<Unsent>,
 }
 
-/// Counts the chunks of a body that were not sent yet. hyper asks for the next chunk before it has sent the last one. A
-/// body whose end releases answer memory must wait until then.
+/// Counts a body's unsent chunks. hyper polls for the next chunk before it has sent the previous
+/// one, so a body that releases memory when it finishes must first wait for them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Unsent(Rc<RefCell<Option<Waker>>>);
 
 impl Unsent {
-    /// Adds a chunk.
+    /// Tracks `chunk` until it is dropped.
     pub(super) fn add(&self, chunk: Chunk) -> Chunk {
         Chunk { _unsent: Some(self.clone()), ..chunk }
     }
@@ -61,25 +62,25 @@ impl Drop for Unsent {
 }
 
 impl Chunk {
-    /// A message with its frame header.
+    /// Prefixes a message with its frame header.
     #[must_use]
     pub fn framed(message: Bytes) -> Chunk {
         Chunk::begun(message.len() as u32, message)
     }
 
-    /// The one message of an answer, with its frame header. `held` is released when it was sent.
+    /// Frames a unary response. `held` is released once it has been sent.
     pub(super) fn message(message: Bytes, held: Held) -> Chunk {
         Chunk { held, ..Chunk::framed(message) }
     }
 
-    /// The same, compressed.
+    /// Like [`Chunk::message`], with the compressed flag set.
     pub(super) fn compressed(message: Bytes, held: Held) -> Chunk {
         let mut chunk = Chunk::message(message, held);
         chunk.head[0] = 1;
         chunk
     }
 
-    /// The header of a frame for a message of `len_bytes`, and the first part of that message.
+    /// The frame header for a message of `len_bytes`, followed by the message's first part.
     pub(super) fn begun(len_bytes: u32, part: Bytes) -> Chunk {
         let head = frame_head(len_bytes);
         Chunk { head, at: 0, rest: part, held: Held::default(), _unsent: None }
@@ -118,22 +119,21 @@ impl Buf for Chunk {
     }
 }
 
-/// The body of a response.
 pub(super) enum Body {
-    /// No body, or its end.
+    /// An empty or exhausted body.
     Nothing,
-    /// The whole body in one piece.
+    /// The whole body in one buffer.
     Whole(Bytes, Held),
-    /// An answer that is produced while the client receives it.
+    /// A response that is produced as the client receives it.
     Long(Box<Long>),
     /// The messages of a streaming call.
     Stream(Box<Relay>),
 }
 
-/// Reserves memory for a page, an error or another short answer until the client has received it. Long answers have
-/// reserved theirs before they were made.
+/// Reserves memory for a small response, such as an error, until the client has received it. Large
+/// responses reserve theirs before they are built.
 ///
-/// If too much waits for memory already, returns an error instead, which leaves open whether the request was carried out.
+/// If the wait queue is full, substitutes an error that leaves the request's outcome unknown.
 pub(super) async fn reserved(mut response: Response<Body>, memory: &Account) -> Response<Body> {
     if let Body::Whole(bytes, held) = response.body_mut()
         && held.is_none()
@@ -176,7 +176,7 @@ impl HttpBody for Body {
         match self {
             Body::Nothing => SizeHint::with_exact(0),
             Body::Whole(bytes, _) => SizeHint::with_exact(bytes.len() as u64),
-            // gRPC responses have no content-length, as from other gRPC servers.
+            // Like other gRPC servers, send no content-length.
             _ => SizeHint::default(),
         }
     }
@@ -195,7 +195,7 @@ mod tests {
     use crate::front::pages;
 
     #[test]
-    fn an_answer_that_may_not_wait_for_memory_is_replaced() {
+    fn a_response_becomes_an_error_if_the_wait_queue_is_full() {
         let memory = Memory::new(1, 256 << 20, Duration::MAX);
         let (one, other) = (memory.account(), memory.account());
         block_on(async {

@@ -1,10 +1,10 @@
-//! A limit on the bytes of partly received requests, shared by all connections of a core.
+//! Bounds the bytes of partially received requests across all connections of a core.
 //!
-//! When the limit is reached, a request that has received little for some time is refused, and another one gets
-//! its bytes. Otherwise a client that begins requests and never ends them could keep all others from sending
-//! large ones.
+//! At the limit, a request that has made little progress for a while is rejected to make room for
+//! another. Otherwise a client that starts requests and never finishes them could prevent everyone
+//! else from sending large ones.
 //!
-//! The requests of a connection together get no more than is free for all others.
+//! One connection's requests together get no more than remains free for all others.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,28 +19,27 @@ use http_body::{Body, Frame};
 
 use crate::api::status::{Code, Status};
 
-/// A request that receives fewer bytes in the time of a pause can lose its share.
+/// A request that receives less than this within `pause_max` may be evicted.
 const PROGRESS_BYTES: usize = 64 << 10;
 
-const USED_UP: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
+const EXHAUSTED: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
 
-/// A number of bytes that several requests share. Clones share the same bytes.
+/// A byte budget shared by several requests. Clones refer to the same budget.
 #[derive(Clone, Debug)]
 pub struct Budget {
     shared: Rc<Shared>,
-    /// The number of the connection whose requests use this; 0 if there is none.
+    /// ID of the connection that this handle charges, or 0 for none.
     connection: u64,
 }
 
 #[derive(Debug)]
 struct Shared {
     bytes_max: usize,
-    /// After this time without [`PROGRESS_BYTES`] a request can lose its share to others.
     pause_max: Duration,
     used: Cell<usize>,
-    /// The part of it that each connection uses.
+    /// `used`, broken down by connection.
     used_by: RefCell<BTreeMap<u64, usize>>,
-    /// Ordered by the time of their last progress, the oldest first.
+    /// Ordered by last progress, oldest first.
     shares: RefCell<BTreeMap<u64, Share>>,
     next: Cell<u64>,
 }
@@ -49,14 +48,14 @@ struct Shared {
 struct Share {
     connection: u64,
     bytes: usize,
-    /// When it had made [`PROGRESS_BYTES`] for the last time, and its bytes then.
+    /// When the share last grew by [`PROGRESS_BYTES`], and its size at that point.
     progress: (Instant, usize),
     /// Wakes the task that waits for the rest of the request.
     waker: Option<Waker>,
 }
 
 impl Budget {
-    /// A budget of `bytes_max`. A share can be lost when less than 64 KiB were added to it for `pause_max`.
+    /// Creates a budget. A share may be evicted if it grows by less than 64 KiB in `pause_max`.
     #[must_use]
     pub fn new(bytes_max: usize, pause_max: Duration) -> Budget {
         let (used, used_by) = (Cell::new(0), RefCell::default());
@@ -65,12 +64,11 @@ impl Budget {
         Budget { shared: Rc::new(shared), connection: 0 }
     }
 
-    /// The same budget, for the requests of the connection with this number.
+    /// A handle to the same budget that charges the given connection.
     pub(super) fn of(&self, connection: u64) -> Budget {
         Budget { shared: Rc::clone(&self.shared), connection }
     }
 
-    /// Bytes in use.
     #[must_use]
     pub fn used(&self) -> usize {
         self.shared.used.get()
@@ -80,16 +78,17 @@ impl Budget {
         RequestShare { budget: self.clone(), number: None }
     }
 
-    /// Removes the share whose last progress is the oldest, if that was at least `pause_max` ago. Returns whether
-    /// it did.
+    /// Evicts the share with the oldest progress, if that was at least `pause_max` ago. Returns
+    /// whether it did.
     fn evict(&self) -> bool {
         let mut shares = self.shared.shares.borrow_mut();
         let oldest = shares.first_entry();
-        let Some(late) = oldest.filter(|it| it.get().progress.0.elapsed() >= self.shared.pause_max)
+        let Some(stalled) =
+            oldest.filter(|it| it.get().progress.0.elapsed() >= self.shared.pause_max)
         else {
             return false;
         };
-        let Share { connection, bytes, waker, .. } = late.remove();
+        let Share { connection, bytes, waker, .. } = stalled.remove();
         self.shared.change(connection, bytes, 0);
         if let Some(waker) = waker {
             waker.wake();
@@ -99,7 +98,7 @@ impl Budget {
 }
 
 impl Shared {
-    /// A request of this connection uses `now` bytes instead of `before`.
+    /// Resizes one of the connection's requests from `before` to `now` bytes.
     fn change(&self, connection: u64, before: usize, now: usize) {
         self.used.set(self.used.get() + now - before);
         let mut used_by = self.used_by.borrow_mut();
@@ -110,7 +109,7 @@ impl Shared {
         }
     }
 
-    /// Whether a request of this connection, which uses `own` bytes, may use `more`.
+    /// Whether one of the connection's requests, currently `own` bytes, may grow by `more`.
     fn may_add(&self, connection: u64, own: usize, more: usize) -> bool {
         let free = self.bytes_max.saturating_sub(self.used.get());
         let used = self.used_by.borrow().get(&connection).copied().unwrap_or(0);
@@ -118,7 +117,7 @@ impl Shared {
     }
 }
 
-/// The share of one request. Dropping it frees its bytes.
+/// One request's share of the budget, released on drop.
 #[derive(Debug)]
 pub(super) struct RequestShare {
     budget: Budget,
@@ -127,10 +126,8 @@ pub(super) struct RequestShare {
 }
 
 impl RequestShare {
-    /// Adds `bytes` to the share.
-    ///
-    /// # Errors
-    /// [`USED_UP`] when the budget is used up, or this share was given to another request.
+    /// Grows the share by `bytes`. Fails with [`EXHAUSTED`] if the budget is exhausted or this share
+    /// was evicted.
     pub(super) fn add(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes == 0 {
             return Ok(());
@@ -138,20 +135,20 @@ impl RequestShare {
         let Budget { shared, connection } = &self.budget;
         let (shares, connection) = (&shared.shares, *connection);
         let own = self.number.take();
-        let share = own.map(|number| shares.borrow_mut().remove(&number).ok_or(USED_UP));
+        let share = own.map(|number| shares.borrow_mut().remove(&number).ok_or(EXHAUSTED));
         let share = share.transpose()?;
         let before = share.as_ref().map_or(0, |share| share.bytes);
         while !shared.may_add(connection, before, bytes) {
             if !self.budget.evict() {
                 shared.change(connection, before, 0);
-                return Err(USED_UP);
+                return Err(EXHAUSTED);
             }
         }
         let now = before + bytes;
         shared.change(connection, before, now);
         let slow = share.filter(|share| now < share.progress.1 + PROGRESS_BYTES);
         let progress = slow.map_or_else(|| (Instant::now(), now), |share| share.progress);
-        // A share that has made too little progress keeps its place.
+        // Too little progress does not move a share back in the eviction order.
         let number = own.filter(|_| progress.1 < now);
         let number = number.unwrap_or_else(|| shared.next.replace(shared.next.get() + 1));
         let share = Share { connection, bytes: now, progress, waker: None };
@@ -160,10 +157,8 @@ impl RequestShare {
         Ok(())
     }
 
-    /// Waits for `more`, the next part of the request.
-    ///
-    /// # Errors
-    /// [`USED_UP`] when the share is given to another request in the meantime.
+    /// Waits for `more`, the next part of the request. Fails with [`EXHAUSTED`] if the share is
+    /// evicted in the meantime.
     pub(super) async fn wait<T>(&self, more: impl Future<Output = T>) -> Result<T, Status> {
         let mut more = pin!(more);
         poll_fn(|cx| {
@@ -173,17 +168,15 @@ impl RequestShare {
             let Some(number) = self.number else { return Poll::Pending };
             match self.budget.shared.shares.borrow_mut().get_mut(&number) {
                 Some(share) => share.waker = Some(cx.waker().clone()),
-                None => return Poll::Ready(Err(USED_UP)),
+                None => return Poll::Ready(Err(EXHAUSTED)),
             }
             Poll::Pending
         })
         .await
     }
 
-    /// Waits for the next piece of the request's body that is not empty. Trailers are ignored.
-    ///
-    /// # Errors
-    /// As [`RequestShare::wait`]; `broken` if the body does not end as it should.
+    /// Waits for the body's next non-empty chunk, ignoring trailers. Fails like
+    /// [`RequestShare::wait`], or with `broken` if reading the body fails.
     pub(super) async fn next_piece<B: Body<Data = Bytes> + Unpin>(
         &self,
         body: &mut B,

@@ -1,6 +1,6 @@
-//! Deadlines of connections. hyper requires sleeps that are `Send` and `Sync`; the timers of an executor are
-//! neither, and there should be few of them. So all deadlines of a core are in one ordered map, and one timer
-//! is set for the earliest. Without deadlines the core is not woken.
+//! Connection timers. hyper requires sleeps that are `Send` and `Sync`. Executor timers are
+//! neither, and we want few of them. So a core keeps all its deadlines in one ordered map and arms
+//! a single timer for the earliest. With no deadlines, the core is not woken.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
@@ -13,22 +13,22 @@ use futures_lite::future::or;
 
 use crate::runtime;
 
-/// A deadline may fire this much late, so that many deadlines share one wake-up.
+/// Deadlines may fire this much late, so that many can share one wakeup.
 const TICK: Duration = Duration::from_millis(50);
 
-/// The clock of one core. Clones share it. The mutex exists only because hyper requires `Send`; it is never
-/// contended.
+/// One core's clock, shared by its clones. The mutex exists only because hyper requires `Send`; it
+/// is never contended.
 #[derive(Clone, Debug)]
 pub(super) struct Clock(Arc<Mutex<Deadlines>>);
 
 #[derive(Debug, Default)]
 struct Deadlines {
-    /// One entry for each sleep that was polled. A connection has two or three.
+    /// One entry per polled sleep. A connection has two or three.
     waiting: BTreeMap<(Instant, u64), Waker>,
     next: u64,
     /// Wakes [`Clock::run`] when an earlier deadline is added.
     runner: Option<Waker>,
-    /// The deadline that [`Clock::run`] sleeps for.
+    /// The deadline that [`Clock::run`] is sleeping until.
     armed: Option<Instant>,
 }
 
@@ -46,7 +46,7 @@ impl Clock {
         Sleep { clock: self.clone(), deadline, key: None }
     }
 
-    /// Wakes sleeps at their deadlines. Never returns; runs as a separate task.
+    /// Wakes sleeps at their deadlines. Runs forever as a separate task.
     pub(super) async fn run(&self) {
         loop {
             let first = self.lock().waiting.keys().next().map(|key| key.0);
@@ -62,7 +62,7 @@ impl Clock {
         }
     }
 
-    /// Waits until a deadline is added that is earlier than `armed`.
+    /// Waits until a deadline earlier than `armed` is added.
     async fn earlier(&self) {
         poll_fn(|cx| {
             let mut deadlines = self.lock();

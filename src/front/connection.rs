@@ -1,5 +1,6 @@
-//! Serves one connection: detects HTTP/2 or HTTP/1.1 by the first bytes, and closes the connection gracefully when the
-//! member stops. For HTTP/1.1, polls hyper and sends what it has written after each poll.
+//! Serves one connection. Detects HTTP/2 or HTTP/1.1 from the first bytes, and closes the
+//! connection gracefully on shutdown. For HTTP/1.1, it polls hyper and flushes the output after
+//! each poll.
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -24,12 +25,12 @@ use super::stop::{Stage, Ticket};
 use super::{Calls, Front, FrontEvent, Origin, http2, route, websocket};
 use crate::api::memory::Account;
 
-/// Bytes of all headers of a request: enough for a token and some metadata. grpc-go allows far more by default,
-/// but no client needs it.
+/// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
+/// more by default, but no client needs it.
 pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// Time to send the last bytes before a connection is closed.
-const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for flushing the remaining output on close.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<C> Owner for Front<C> {
     fn buffers(&self) -> &Buffers {
@@ -70,7 +71,7 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
     let Some(is_http2) = speaks_http2(&socket, &mut ticket, head).await else {
         return;
     };
-    let stalls = client_stalls(&front, &memory);
+    let stalls = detect_stall(&front, &memory);
     let served = if is_http2 {
         or(http2::serve(&front, &origin, &socket, &mut ticket), stalls).await
     } else if offer == Offer::Grpc {
@@ -93,19 +94,19 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
                 let websocket =
                     websocket::serve(&front, &origin, *upgrade, socket.clone(), early, &mut ticket);
                 let websocket = async { websocket.await.map_err(Ended::Socket) };
-                or(websocket, client_stalls(&front, &memory)).await
+                or(websocket, detect_stall(&front, &memory)).await
             }
             _ => served,
         }
     };
-    // Otherwise the operating system would reset the connection when the client sends something, such as a ping, and the
-    // client might not get the last bytes.
+    // Keep discarding input while closing. Otherwise a late frame such as a ping would make the OS
+    // reset the connection, and the client could lose the last bytes.
     let must_discard =
         is_http2 && served.is_ok() || matches!(served, Err(Ended::Http2(_) | Ended::NoGrpc));
     if let Err(error) = served {
-        tracing::debug!(%error, "a connection ended early");
+        tracing::debug!(%error, "connection closed abnormally");
     }
-    let mut timeout = front.clock.sleep(LAST_BYTES_TIMEOUT);
+    let mut timeout = front.clock.sleep(FLUSH_TIMEOUT);
     poll_fn(|cx| match (socket.poll_close(must_discard, cx), ticket.stage(cx)) {
         (Poll::Ready(()), _) | (_, Stage::Cut) => Poll::Ready(()),
         _ => Pin::new(&mut timeout).poll(cx),
@@ -114,9 +115,9 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
     drop(admission);
 }
 
-/// Completes when the client receives some answer too slowly; see [`Account::begin_round`]. It must be polled whenever
-/// the connection is polled, because nothing wakes it when an answer begins to wait for its client.
-async fn client_stalls<C>(front: &Front<C>, memory: &Account) -> Result<(), Ended> {
+/// Completes if the client receives a response too slowly; see [`Account::begin_round`]. Must be
+/// polled whenever the connection is, because nothing wakes it when a response starts sending.
+async fn detect_stall<C>(front: &Front<C>, memory: &Account) -> Result<(), Ended> {
     loop {
         poll_fn(|_| if memory.is_sending() { Poll::Ready(()) } else { Poll::Pending }).await;
         front.clock.sleep(front.answers.round()).await;
@@ -130,22 +131,22 @@ fn http1_settings<C>(front: &Front<C>) -> http1::Builder {
     let mut settings = http1::Builder::new();
     settings
         .timer(front.clock.clone())
-        // Otherwise hyper copies an answer as a whole, and its memory is released before the client has received it.
+        // Otherwise hyper copies the whole response, releasing its reservation before the client
+        // has received it.
         .writev(true)
         .header_read_timeout(front.config.limits.head_timeout)
         .max_buf_size(HEAD_BYTES_MAX);
     settings
 }
 
-/// Whether the client speaks HTTP/2, by its first bytes. `None` if the client sends too little before `late`,
-/// closes the connection, or the member stops.
+/// Detects HTTP/2 from the first bytes. Returns `None` on timeout, disconnect or shutdown.
 async fn speaks_http2<O: Owner>(
     socket: &Socket<O>,
     ticket: &mut Ticket,
-    mut late: Sleep,
+    mut timeout: Sleep,
 ) -> Option<bool> {
     poll_fn(|cx| {
-        if ticket.stage(cx) != Stage::Serving || Pin::new(&mut late).poll(cx).is_ready() {
+        if ticket.stage(cx) != Stage::Serving || Pin::new(&mut timeout).poll(cx).is_ready() {
             return Poll::Ready(None);
         }
         socket.begin_turn();
@@ -154,7 +155,7 @@ async fn speaks_http2<O: Owner>(
     .await
 }
 
-/// Polls hyper until the connection ends, and sends what hyper has written after each poll.
+/// Polls hyper until the connection closes, flushing its output after each poll.
 async fn drive<S, C>(
     front: &Front<C>,
     mut connection: Pin<&mut http1::Connection<Socket<Front<C>>, S>>,
@@ -165,13 +166,13 @@ where
     S: HttpService<Incoming, ResBody = Body>,
     S::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let mut told = false;
+    let mut is_draining = false;
     poll_fn(|cx: &mut Context<'_>| {
         match ticket.stage(cx) {
             Stage::Serving => {}
-            Stage::Draining if told => {}
+            Stage::Draining if is_draining => {}
             Stage::Draining => {
-                told = true;
+                is_draining = true;
                 connection.as_mut().graceful_shutdown();
             }
             Stage::Cut => return Poll::Ready(Err(Ended::Cut)),
@@ -184,10 +185,11 @@ where
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(Ended::Socket(error))),
                 sent => sent.is_ready(),
             };
-            // The only client often sends its next request within microseconds. Then a short blocking wait is cheaper than
-            // to park the executor.
-            let waits = polled.is_pending() && answers && sent && front.incoming.is_single();
-            if !waits || !socket.linger(&front.config.linger) {
+            // A lone client often sends its next request within microseconds, so a short blocking
+            // wait is cheaper than parking the executor.
+            let should_linger =
+                polled.is_pending() && answers && sent && front.incoming.is_single();
+            if !should_linger || !socket.linger(&front.config.linger) {
                 return polled;
             }
         }
@@ -195,20 +197,20 @@ where
     .await
 }
 
-/// Why the server closed a connection, or lost it.
+/// Why a connection was closed or lost.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ended {
-    #[error("the member stops")]
+    #[error("the member is shutting down")]
     Cut,
-    #[error("the client receives its answers too slowly")]
+    #[error("the client receives responses too slowly")]
     Unread,
-    #[error("the client answers no pings")]
+    #[error("keepalive ping timed out")]
     Silent,
-    #[error("the client broke the protocol or went away")]
+    #[error("HTTP/1.1 protocol error or client disconnect")]
     Http1(#[source] hyper::Error),
-    #[error("the client does not speak gRPC, and this address takes nothing else")]
+    #[error("this address only accepts gRPC")]
     NoGrpc,
-    #[error("the client broke the protocol")]
+    #[error("HTTP/2 protocol error")]
     Http2(#[source] cored_http2::Ended),
     #[error("the socket failed")]
     Socket(#[source] io::Error),

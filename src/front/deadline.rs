@@ -1,5 +1,5 @@
-//! Parses the `grpc-timeout` header as grpc-go does, and for the JSON gateway as grpc-gateway does, with the same error
-//! texts.
+//! Parses the `grpc-timeout` header like grpc-go, or like grpc-gateway for JSON calls, with the
+//! same error messages.
 
 use std::time::Duration;
 
@@ -13,10 +13,8 @@ pub(super) const EXCEEDED: Status =
 
 pub(super) const NAME: &str = "grpc-timeout";
 
-/// The timeout of a call, from the header [`NAME`]; `None` if the caller sets none.
-///
-/// # Errors
-/// The status with which grpc-go answers a malformed header (with HTTP 400).
+/// Parses the [`NAME`] header, if present. A malformed value yields grpc-go's status, which is sent
+/// with HTTP 400.
 pub(super) fn of(value: Option<&[u8]>) -> Result<Option<Duration>, Status> {
     let Some(value) = value else { return Ok(None) };
     let text = String::from_utf8_lossy(value);
@@ -26,11 +24,8 @@ pub(super) fn of(value: Option<&[u8]>) -> Result<Option<Duration>, Status> {
     })
 }
 
-/// The same for a call through the JSON gateway. There the number may have a sign and any length: 0 is no timeout, and
-/// a negative one is over at once.
-///
-/// # Errors
-/// The status with which grpc-gateway answers a malformed header.
+/// Like [`of`], but with grpc-gateway's rules and errors. The number may be signed and of any
+/// length: 0 means no timeout, and a negative one has already expired.
 pub(super) fn of_json(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let text = headers.get(NAME).map_or(&b""[..], HeaderValue::as_bytes);
     let Some((&last, digits)) = text.split_last() else { return Ok(None) };
@@ -80,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_go_reads_them() {
+    fn timeouts_are_parsed_like_grpc_go() {
         assert_eq!(parse("1S"), Ok(Duration::from_secs(1)));
         assert_eq!(parse("250m"), Ok(Duration::from_millis(250)));
         assert_eq!(parse("0n"), Ok(Duration::ZERO));
@@ -96,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_of_json_are_read_as_grpc_gateway_reads_them() {
+    fn json_timeouts_are_parsed_like_grpc_gateway() {
         let of = |text: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(NAME, HeaderValue::from_static(text));

@@ -1,5 +1,5 @@
-//! gRPC over HTTP/2: finds the method, reads metadata and frames, and writes the status. Error texts and codes are
-//! those of grpc-go, which etcd uses.
+//! gRPC over HTTP/2: resolves the method, reads metadata and frames, and writes the status. Error
+//! messages and codes match grpc-go, which etcd uses.
 
 use std::borrow::Cow;
 use std::pin::pin;
@@ -28,13 +28,13 @@ use crate::runtime;
 
 const GRPC: &str = "application/grpc";
 
-/// Most bytes of a path or another value of a client that an error repeats.
+/// Maximum length of a path or other client value echoed in an error.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// The prefix of metadata in the headers of the JSON gateway.
+/// The header prefix for metadata in the JSON gateway.
 const GATEWAY_PREFIX: &[u8] = b"grpc-metadata-";
 
-/// Statics, because cloning such a name is free, and making one from text for each response would allocate.
+/// Statics, because cloning these is free, whereas building one per response would allocate.
 static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
@@ -46,7 +46,7 @@ pub(super) fn is_grpc(content_type: &[u8]) -> bool {
     }
 }
 
-/// The heads of nearly all answers.
+/// Shared headers and trailers, used by nearly all responses.
 pub(super) struct Heads {
     opening: Rc<Head>,
     success: Rc<Head>,
@@ -60,7 +60,7 @@ impl Default for Heads {
     }
 }
 
-/// What the head of a call says.
+/// The parsed request headers of a call.
 #[derive(Clone)]
 pub(super) struct Asked {
     /// An index into [`METHODS`].
@@ -68,14 +68,11 @@ pub(super) struct Asked {
     caller: Caller,
     is_gzip: bool,
     timeout: Option<Duration>,
-    /// The head of the answer.
+    /// The response headers.
     opening: Rc<Head>,
 }
 
-/// Reads the head of a call.
-///
-/// # Errors
-/// The whole answer to a call that cannot begin.
+/// Parses a call's request headers. On failure, returns the complete error response.
 pub(super) fn asked<C>(front: &Front<C>, origin: &Origin, head: &Head) -> Result<Asked, Head> {
     let (verb, path) = (text(head, ":method"), text(head, ":path"));
     if verb != "POST" {
@@ -83,7 +80,7 @@ pub(super) fn asked<C>(front: &Front<C>, origin: &Origin, head: &Head) -> Result
         return Err(refused("405", &Status { code: Code::Internal, message: text.into() }));
     }
     let content_type = head.get("content-type").unwrap_or_default();
-    // The answer must have the subtype of the request, such as `application/grpc+proto`.
+    // The response must echo the request's subtype, such as `application/grpc+proto`.
     let has_subtype = content_type.get(GRPC.len()) == Some(&b'+');
     let opening = match has_subtype && content_type.len() <= TEXT_BYTES_MAX {
         true => Head::default().with(":status", "200").with("content-type", content_type).into(),
@@ -105,7 +102,8 @@ pub(super) fn asked<C>(front: &Front<C>, origin: &Origin, head: &Head) -> Result
     Ok(Asked { method, caller, is_gzip, timeout, opening })
 }
 
-/// The beginning of a value. Answers repeat it, and a few bytes of a head can refer to a long one.
+/// Returns a truncated header value. Errors echo it, and HPACK lets a few bytes refer to a large
+/// one.
 fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
     let value = head.get(name).unwrap_or_default();
     String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)])
@@ -114,7 +112,7 @@ fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
 /// Starts a call.
 pub(super) fn call<C: Calls>(front: &Rc<Front<C>>, asked: Asked, exchange: Exchange) {
     let call = Call::begin(&front.config, asked.method);
-    let due = asked.timeout.map(|timeout| front.clock.sleep(timeout));
+    let timer = asked.timeout.map(|timeout| front.clock.sleep(timeout));
     let front = Rc::clone(front);
     let early = exchange.take_whole();
     let is_unary = METHODS[asked.method].kind == Kind::Unary;
@@ -123,7 +121,7 @@ pub(super) fn call<C: Calls>(front: &Rc<Front<C>>, asked: Asked, exchange: Excha
         && message.len() <= front.config.limits.message_bytes_max
     {
         // Boxed, because the executors move a future several times before they poll it.
-        return runtime::spawn(Box::pin(unary(front, call, asked, message, due, exchange)));
+        return runtime::spawn(Box::pin(unary(front, call, asked, message, timer, exchange)));
     }
     let body = exchange.body(early.unwrap_or_default());
     let bytes_max = front.config.limits.message_bytes_max;
@@ -131,26 +129,26 @@ pub(super) fn call<C: Calls>(front: &Rc<Front<C>>, asked: Asked, exchange: Excha
     let mut messages = Messages::new(body, bytes_max, &partial);
     messages.is_gzip = asked.is_gzip;
     if is_unary {
-        runtime::spawn(late_unary(front, call, asked, messages, due, exchange));
+        runtime::spawn(buffered_unary(front, call, asked, messages, timer, exchange));
     } else {
-        runtime::spawn(streaming(front, call, asked, messages, due, exchange));
+        runtime::spawn(streaming(front, call, asked, messages, timer, exchange));
     }
 }
 
-/// The message of a body that has only one, which is not compressed.
+/// Returns the message if `body` consists of exactly one uncompressed frame.
 fn only_message(body: &Bytes) -> Option<Bytes> {
     let head = body.first_chunk::<FRAME_HEAD_BYTES>()?;
     let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
     (head[0] == 0 && body.len() == FRAME_HEAD_BYTES + len).then(|| body.slice(FRAME_HEAD_BYTES..))
 }
 
-/// Answers a call whose message has not arrived as a whole.
-async fn late_unary<C, B>(
+/// Serves a unary call whose message has not fully arrived yet.
+async fn buffered_unary<C, B>(
     front: Rc<Front<C>>,
     mut call: Call,
     asked: Asked,
     mut messages: Messages<B>,
-    mut due: Option<Sleep>,
+    mut timer: Option<Sleep>,
     exchange: Exchange,
 ) where
     C: Calls,
@@ -162,9 +160,9 @@ async fn late_unary<C, B>(
             None => Err(Status::fixed(Code::Unknown, "EOF")),
         }
     };
-    match exchange.wait(&mut due, pin!(message)).await {
+    match exchange.wait(&mut timer, pin!(message)).await {
         None => {}
-        Some(Ok(message)) => Box::pin(unary(front, call, asked, message, due, exchange)).await,
+        Some(Ok(message)) => Box::pin(unary(front, call, asked, message, timer, exchange)).await,
         Some(Err(status)) => {
             call.ends(status.code);
             exchange.answer(&failed(&asked.opening, &status).into(), None, End::Last);
@@ -172,20 +170,19 @@ async fn late_unary<C, B>(
     }
 }
 
-/// Answers a call with one request and one answer.
 async fn unary<C: Calls>(
     front: Rc<Front<C>>,
     mut call: Call,
     asked: Asked,
     message: Bytes,
-    mut due: Option<Sleep>,
+    mut timer: Option<Sleep>,
     exchange: Exchange,
 ) {
     call.message_received();
     let Asked { mut caller, is_gzip, opening, .. } = asked;
     caller.arrived = Some(front.received.get());
     let answer = pin!(Rc::clone(&front.calls).unary(&METHODS[call.method], caller, message));
-    let Some(answer) = exchange.wait(&mut due, answer).await else { return };
+    let Some(answer) = exchange.wait(&mut timer, answer).await else { return };
     match answer {
         Ok(Message::Whole(message, held)) => {
             call.ends(Code::Ok);
@@ -210,13 +207,13 @@ async fn unary<C: Calls>(
     }
 }
 
-/// Serves a call that streams its requests, its answers, or both.
+/// Serves a call that streams its requests, its responses, or both.
 async fn streaming<C, B>(
     front: Rc<Front<C>>,
     call: Call,
     asked: Asked,
     messages: Messages<B>,
-    due: Option<Sleep>,
+    timer: Option<Sleep>,
     exchange: Exchange,
 ) where
     C: Calls,
@@ -228,12 +225,12 @@ async fn streaming<C, B>(
     let handler = Rc::clone(&front.calls).stream(method, asked.caller, requests, responses);
     let pump = pump(messages, method.kind, input);
     let (handler, pump, writing) = (Box::pin(handler), Box::pin(pump), Box::new(Frames));
-    let relay = Relay::new(call, handler, pump, output, writing, &front.stop, due);
+    let relay = Relay::new(call, handler, pump, output, writing, &front.stop, timer);
     exchange.send(&asked.opening, Body::Stream(Box::new(relay))).await;
 }
 
-/// Passes the client's messages to the handler, and waits while the handler's queue is full. The handler of a call with
-/// one request gets only that one.
+/// Forwards the client's messages to the handler, with backpressure. A server-streaming handler
+/// gets only the first.
 async fn pump<B>(mut messages: Messages<B>, kind: Kind, input: Responses)
 where
     B: HttpBody<Data = Bytes> + Unpin,
@@ -253,16 +250,17 @@ where
     }
 }
 
-/// Reads the caller of a request that is no gRPC call.
+/// Extracts the caller from a non-gRPC request.
 pub(super) fn caller(headers: &HeaderMap, origin: &Origin) -> Caller {
     let headers = headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
     metadata(headers, origin, true).0
 }
 
-/// Reads the caller and, if the request is compressed, the name of the compression from the headers. One pass over
-/// the few headers is cheaper than a look-up for each name.
+/// Extracts the caller and the compression name, if any. A single pass over the few headers is
+/// cheaper than looking up each name.
 ///
-/// With `json`, only `Authorization` and headers with the prefix [`GATEWAY_PREFIX`] are metadata, as in grpc-gateway.
+/// With `json`, only `Authorization` and headers prefixed with [`GATEWAY_PREFIX`] are metadata, as
+/// in grpc-gateway.
 fn metadata<'a>(
     headers: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     origin: &Origin,
@@ -287,7 +285,8 @@ fn metadata<'a>(
             b"authorization" => &mut authorization,
             b"client-api-version" => &mut caller.client_api_version,
             b"grpc-encoding" if text != "identity" => &mut encoding,
-            // As in etcd, a proxy sends this so that its own certificate does not identify its clients.
+            // As in etcd, a proxy sends this so that its own certificate is not used to identify
+            // its clients.
             b"grpcgateway-accept" => {
                 caller.common_name = None;
                 continue;
@@ -298,7 +297,7 @@ fn metadata<'a>(
             }
             _ => continue,
         };
-        // If a name occurs twice, the first value counts.
+        // For a repeated header, the first value wins.
         place.get_or_insert_with(|| text.to_owned());
     }
     if let Some(token) = caller.token.take().or(authorization) {
@@ -308,7 +307,7 @@ fn metadata<'a>(
     (caller, encoding)
 }
 
-/// grpc-go's status for a path that is no known method.
+/// grpc-go's status for an unknown method path.
 fn unknown(path: &str) -> Status {
     let name = path.strip_prefix('/').unwrap_or(path);
     let text = match name.rsplit_once('/') {
@@ -321,27 +320,27 @@ fn unknown(path: &str) -> Status {
     Status { code: Code::Unimplemented, message: text.into() }
 }
 
-/// The answer to a call that failed before its first message: its head has the status.
+/// A trailers-only response, for a call that failed before its first message.
 fn failed(opening: &Head, status: &Status) -> Head {
     let mut headers = HeaderMap::with_capacity(2);
     status_headers(Some(status), &mut headers);
     fields(opening.extended(), &headers)
 }
 
-/// The response to a call that is rejected before it begins, with this HTTP status.
+/// The response to a call that is rejected before it starts, with HTTP status `http`.
 pub(super) fn refused(http: &str, status: &Status) -> Head {
     let opening = Head::default().with(":status", http).with("content-type", GRPC);
     failed(&opening, status)
 }
 
-/// grpc-go's answer to an HTTP/2 request for a gRPC method whose content type is not gRPC's.
+/// grpc-go's response to an HTTP/2 request for a gRPC method with a non-gRPC content type.
 pub(super) fn wrong_content_type(head: &Head) -> Head {
     let text = format!("invalid gRPC request content-type {:?}", text(head, "content-type"));
     let status = Status { code: Code::InvalidArgument, message: text.into() };
     refused("415", &status)
 }
 
-/// Adds a status to headers or trailers; `None` is success.
+/// Adds a status to headers or trailers. `None` means success.
 pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
     const CODES: [&str; 17] = [
         "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16",
@@ -349,14 +348,14 @@ pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
     let code = status.map_or(Code::Ok, |status| status.code) as usize;
     headers.insert(STATUS.clone(), HeaderValue::from_static(CODES[code]));
     if let Some(status) = status.filter(|status| !status.message.is_empty()) {
-        // gRPC requires escapes for all bytes that are not printable ASCII, and for the percent sign.
+        // gRPC requires escaping `%` and all bytes that are not printable ASCII.
         let stays = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'%';
         let text = HeaderValue::try_from(percent_encoded(status.text(), stays));
         headers.insert(MESSAGE.clone(), text.expect("only printable ASCII is left"));
     }
 }
 
-/// Replaces all bytes by percent escapes, except those that stay.
+/// Percent-encodes every byte for which `stays` returns false.
 pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(text.len());
@@ -372,18 +371,18 @@ pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String 
     out
 }
 
-/// Reads the messages of a request body, which may arrive in pieces of any size. A message that arrives in one
-/// piece is not copied.
+/// Reads messages from a request body that arrives in chunks of any size. A message contained in
+/// one chunk is not copied.
 pub struct Messages<B> {
     body: B,
     len_max: usize,
-    /// Whether the client may compress messages, each of which has a flag for it.
+    /// Whether messages may be compressed. Each one has its own flag.
     is_gzip: bool,
-    /// What is left of the last piece.
+    /// The unconsumed part of the last chunk.
     piece: Bytes,
-    /// The beginning of a message that arrives in several pieces, with its frame header.
+    /// The start of a message that spans chunks, including its frame header.
     partial: BytesMut,
-    /// The share of the budget that `partial` uses.
+    /// The budget share that covers `partial`.
     held: RequestShare,
 }
 
@@ -391,16 +390,14 @@ impl<B> Messages<B>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    /// The messages of `body`, each at most `len_max` bytes long.
+    /// Reads messages of at most `len_max` bytes each from `body`.
     pub fn new(body: B, len_max: usize, budget: &Budget) -> Messages<B> {
         let (piece, partial) = (Bytes::new(), BytesMut::new());
         Messages { body, len_max, is_gzip: false, piece, partial, held: budget.share() }
     }
 
-    /// The next message; `None` after the last.
-    ///
-    /// # Errors
-    /// grpc-go's status for a frame that is malformed, too large or incomplete.
+    /// Returns the next message, or `None` at the end. A malformed, oversized or truncated frame
+    /// yields grpc-go's status.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some((is_compressed, message)) = self.take()? {
@@ -419,7 +416,7 @@ where
         }
     }
 
-    /// The next message, if it has arrived completely, and whether it is compressed.
+    /// Returns `(is_compressed, message)` if the next message has fully arrived.
     fn take(&mut self) -> Result<Option<(bool, Bytes)>, Status> {
         if self.partial.is_empty() {
             let Some(&head) = self.piece.first_chunk::<FRAME_HEAD_BYTES>() else {
@@ -447,10 +444,10 @@ where
         Ok(Some((is_compressed, frame)))
     }
 
-    /// Checks a frame header and returns the length of its message.
+    /// Validates a frame header and returns the message length.
     fn check(&self, head: [u8; FRAME_HEAD_BYTES]) -> Result<usize, Status> {
         let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-        // The length first: grpc-go reads the message before it checks the flag.
+        // Check the length first: grpc-go reads the message before it looks at the flag.
         if len > self.len_max {
             let max = self.len_max;
             let text = format!("grpc: received message larger than max ({len} vs. {max})");

@@ -1,5 +1,5 @@
-//! gzip for clients that send `grpc-encoding: gzip`. Answers to their unary calls are compressed, too, as in etcd, if
-//! they are in one piece. The messages of streams are not: most are too short to gain anything.
+//! gzip support for clients that send `grpc-encoding: gzip`. As in etcd, their unary responses are
+//! compressed too, unless they are chunked. Stream messages are not: most are too small to benefit.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -12,37 +12,36 @@ use super::budget::RequestShare;
 use crate::api::status::{Code, Status};
 use crate::runtime;
 
-/// The name of the encoding in `grpc-encoding`.
+/// The value of `grpc-encoding`.
 pub(super) const NAME: &str = "gzip";
 
-/// Bytes that are read between two looks at the clock. Compressed ones can become a thousand times as many.
+/// Input bytes processed between clock checks. Compressed input can expand a thousandfold.
 const STEP_BYTES: usize = 512;
 
-/// After this time other tasks run.
+/// How long to run before yielding to other tasks.
 const TURN: Duration = Duration::from_micros(500);
 
-/// Compresses an answer.
 pub(super) async fn deflate(message: Bytes) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let mut turn = Instant::now();
+    let mut slice_start = Instant::now();
     for step in message.chunks(STEP_BYTES) {
         encoder.write_all(step).expect("a Vec grows");
-        pause(&mut turn).await;
+        pause(&mut slice_start).await;
     }
     encoder.finish().expect("a Vec grows").into()
 }
 
-/// Decompresses a message. Its bytes count in `held` until it is complete.
+/// Decompresses a message, charging the output to `held` until it is complete.
 ///
-/// # Errors
-/// grpc-go's status if the message is damaged, or longer than `len_max`. Not much more than that is decompressed.
+/// Fails with grpc-go's status if the message is corrupt or exceeds `len_max`. Decompression stops
+/// shortly past that limit.
 pub(super) async fn inflate(
     message: Bytes,
     len_max: usize,
     held: &mut RequestShare,
 ) -> Result<Bytes, Status> {
     let mut decoder = GzDecoder::new(Vec::new());
-    let (mut turn, mut len) = (Instant::now(), 0);
+    let (mut slice_start, mut len) = (Instant::now(), 0);
     for step in message.chunks(STEP_BYTES) {
         if decoder.write_all(step).is_err() {
             return Err(damaged(decoder.header().is_some()));
@@ -52,7 +51,7 @@ pub(super) async fn inflate(
         if len > len_max {
             return Err(too_large(len_max));
         }
-        pause(&mut turn).await;
+        pause(&mut slice_start).await;
     }
     let has_header = decoder.header().is_some();
     let message = decoder.finish().map_err(|_| damaged(has_header))?;
@@ -63,10 +62,10 @@ pub(super) async fn inflate(
     Ok(message.into())
 }
 
-async fn pause(turn: &mut Instant) {
-    if turn.elapsed() > TURN {
+async fn pause(slice_start: &mut Instant) {
+    if slice_start.elapsed() > TURN {
         runtime::pause().await;
-        *turn = Instant::now();
+        *slice_start = Instant::now();
     }
 }
 

@@ -1,9 +1,11 @@
-//! Accepts connections and gives each to the core that has the fewest; of several such cores, to the first.
+//! Accepts connections and assigns each to the core with the fewest, preferring the lowest core on
+//! a tie.
 //!
-//! One thread for each listening socket calls `accept`. The alternative is SO_REUSEPORT, where the kernel chooses a core
-//! by hash: with few connections it often gives several to one core and none to another. Here the distribution is even
-//! from the second connection on, and clients that connect one after the other all get core 0, which has lane 0 and
-//! whose caches are warm. TLS handshakes are done by separate threads before a core gets the connection.
+//! Each listening socket has a thread that calls `accept`. The alternative, SO_REUSEPORT, picks a
+//! core by hash, which with few connections often gives one core several and another none. Here the
+//! distribution is always even, and clients that connect one at a time all get core 0, which has
+//! lane 0 and warm caches. TLS handshakes run on separate threads before a core gets the
+//! connection.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -23,28 +25,28 @@ use super::open::{Admission, Open};
 use crate::tls::{self, Handshakes, Priority, Session};
 use crate::turns::{Source, Visits};
 
-/// When the process has no descriptors or memory left, `accept` is called again after this time, or as soon as a
-/// connection closes.
+/// When the process runs out of descriptors or memory, `accept` is retried after this delay, or as
+/// soon as a connection closes.
 const EXHAUSTED_WAIT: Duration = Duration::from_millis(250);
 
-/// The threads that accept connections. Dropping it stops them.
+/// Owns the accepting threads, and stops them on drop.
 #[derive(Debug)]
 pub struct Acceptor {
     shared: Arc<Shared>,
     threads: Vec<(Arc<Listener>, JoinHandle<()>)>,
-    /// `None` if no listener has TLS.
+    /// `None` if no listener uses TLS.
     handshakes: Option<Arc<Handshakes>>,
 }
 
 #[derive(Debug)]
 struct Shared {
-    /// Whether nothing is accepted yet.
+    /// True until accepting may start.
     waits: Mutex<bool>,
     opened: Condvar,
     stopping: AtomicBool,
     cores: Vec<Arc<Handoff>>,
     open: Arc<Open>,
-    /// Connections that need a handshake.
+    /// Connection rates by address, used to prioritize TLS handshakes.
     visits: Mutex<Visits>,
 }
 
@@ -52,31 +54,27 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Handoff {
     queue: Mutex<VecDeque<Connection>>,
-    /// Open connections of this core, including those in the queue.
+    /// This core's open connections, including queued ones.
     open: Arc<AtomicUsize>,
     waker: AtomicWaker,
     ended: AtomicBool,
 }
 
-/// An accepted connection, for the core that serves it.
+/// An accepted connection on its way to a core.
 #[derive(Debug)]
 pub struct Connection {
     pub(super) stream: TcpStream,
-    /// The state of TLS; `None` without TLS.
+    /// `None` without TLS.
     pub(super) session: Option<Box<Session>>,
     pub(super) offer: Offer,
     pub(super) admission: Admission,
 }
 
 impl Acceptor {
-    /// Starts to accept from `listeners`. Returns an [`Incoming`] for each of `cores`. With `waits`, the connections
-    /// stay in the backlogs of the sockets until [`Acceptor::begin`].
+    /// Starts accepting from `listeners`, and returns an [`Incoming`] per core. With `waits`,
+    /// connections stay in the listen backlog until [`Acceptor::begin`].
     ///
-    /// # Errors
-    /// When a thread cannot be started.
-    ///
-    /// # Panics
-    /// A listener has TLS and `tls` is `None`: the accepting thread panics at its first connection.
+    /// If a listener uses TLS but `tls` is `None`, its thread panics on the first connection.
     pub fn start(
         listeners: Vec<Listener>,
         tls: Option<tls::Server>,
@@ -99,7 +97,7 @@ impl Acceptor {
             streams: Arc::clone(&streams),
         };
         let incoming = shared.cores.iter().map(incoming).collect();
-        // Connections in handshakes are not closed for others, so they may not use all.
+        // Connections in a handshake are never evicted, so they must not take all the slots.
         let max = limits.handshakes_max.min(limits.connections_max / 2);
         let timeout = limits.handshake_timeout;
         let start = |server| Handshakes::start(server, timeout, max);
@@ -117,19 +115,19 @@ impl Acceptor {
         Ok((acceptor, incoming))
     }
 
-    /// Number of open connections of all cores.
+    /// Number of open connections across all cores.
     #[must_use]
     pub fn open(&self) -> usize {
         self.shared.open.count()
     }
 
-    /// Begins to accept, if that had to wait.
+    /// Starts accepting, if that was deferred.
     pub fn begin(&self) {
         *self.shared.waits.lock().expect("never poisoned") = false;
         self.shared.opened.notify_all();
     }
 
-    /// Stops accepting. Each [`Incoming`] ends after the connections that are in its queue.
+    /// Stops accepting. Each [`Incoming`] finishes once its queue is drained.
     pub fn stop(&mut self) {
         self.shared.stopping.store(true, Ordering::SeqCst);
         self.begin();
@@ -166,7 +164,7 @@ impl Shared {
         }
     }
 
-    /// Gives a connection to the core that has the fewest.
+    /// Assigns a connection to the least loaded core.
     fn admit(&self, stream: TcpStream, listener: &Listener, handshakes: Option<&Handshakes>) {
         let fewest = self.cores.iter().min_by_key(|core| core.open.load(Ordering::Relaxed));
         let core = Arc::clone(fewest.expect("there is a core"));
@@ -200,14 +198,16 @@ impl Shared {
             if error.raw_os_error() == Some(libc::EMFILE) {
                 self.open.yield_descriptors();
             }
-            // `accept` would fail again at once, because the connection is still in the backlog.
+            // `accept` would fail again immediately, because the connection is still in the
+            // backlog.
             self.open.wait_for_close(EXHAUSTED_WAIT);
         }
-        // All other errors are about one connection, which is closed already.
+        // Any other error concerns a single connection, which is already closed.
     }
 }
 
-/// The address of the client. A socket for both families reports an IPv4 client as `::ffff:10.0.0.1`; this undoes that.
+/// The client's address. Undoes the `::ffff:10.0.0.1` mapping that a dual-stack socket applies to
+/// IPv4 clients.
 pub(super) fn remote_address(stream: &TcpStream) -> Option<SocketAddr> {
     let address = stream.peer_addr().ok()?;
     Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
@@ -225,12 +225,12 @@ fn reject(stream: &TcpStream, error: &io::Error) {
     }
 }
 
-/// The connections of one core.
+/// One core's queue of new connections.
 #[derive(Debug)]
 pub struct Incoming {
     core: Arc<Handoff>,
     open: Arc<Open>,
-    /// The open streams of all cores.
+    /// Open streams across all cores.
     pub(super) streams: Arc<AtomicUsize>,
 }
 
@@ -240,14 +240,15 @@ impl Incoming {
         self.core.open.load(Ordering::Relaxed) == 1
     }
 
-    /// Returns a function that closes silent connections, for a log that has no descriptor for its next segment.
+    /// Returns a callback that closes idle connections, for when the WAL has no descriptor for its
+    /// next segment.
     #[must_use]
     pub fn yield_descriptors(&self) -> Box<dyn Fn()> {
         let open = Arc::clone(&self.open);
         Box::new(move || open.yield_descriptors())
     }
 
-    /// The next connection; `None` once the acceptor has stopped.
+    /// Returns the next connection, or `None` once the acceptor has stopped.
     pub async fn next(&self) -> Option<Connection> {
         poll_fn(|cx| {
             self.core.waker.register(cx.waker());

@@ -1,4 +1,4 @@
-//! A listening socket, TCP or Unix, with the protocols that it serves and whether it uses TLS.
+//! A listening TCP or Unix socket, together with the protocols it serves and its TLS mode.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -7,64 +7,53 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
-/// Connections that the kernel may establish before they are accepted.
+/// Maximum connections that the kernel queues for `accept`.
 const BACKLOG: libc::c_int = 4096;
 
-/// TCP keep-alive: idle seconds before the first probe, seconds between probes, and unanswered probes before the
-/// connection is closed. So a dead connection is closed after 2 minutes.
+/// TCP keepalive: idle time before the first probe, interval between probes, and failed probes
+/// before closing. A dead connection is thus closed after 2 minutes.
 const PROBE_IDLE_S: libc::c_int = 30;
 const PROBE_INTERVAL_S: libc::c_int = 30;
 const PROBES: libc::c_int = 3;
 
-/// A listening socket.
 #[derive(Debug)]
 pub struct Listener {
     socket: OwnedFd,
-    /// The path of a Unix socket.
+    /// Set for a Unix socket.
     path: Option<PathBuf>,
-    /// The protocols that it serves.
     pub offer: Offer,
-    /// Whether its clients use TLS.
     pub security: Security,
 }
 
-/// The protocols and pages that a listener serves.
+/// What a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Offer {
-    /// gRPC, JSON and pages.
+    /// gRPC, JSON and the HTTP endpoints.
     All,
-    /// gRPC only.
     Grpc,
-    /// JSON and pages.
+    /// JSON and the HTTP endpoints.
     Http,
-    /// Metrics and health pages only.
+    /// Only the metrics and health endpoints.
     Monitoring,
 }
 
 /// Whether a listener uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Security {
-    /// Never.
     Plain,
-    /// Always.
     Tls,
     /// Each client chooses.
     Either,
 }
 
 impl Listener {
-    /// Takes a socket that listens already, and enlarges its backlog.
-    ///
-    /// # Errors
-    /// Those of `listen`.
+    /// Wraps a socket that is already listening, and enlarges its backlog.
     pub fn tcp(socket: TcpListener, offer: Offer, security: Security) -> io::Result<Listener> {
         Listener::new(socket.into(), None, offer, security)
     }
 
-    /// Makes a Unix socket at `path`, and removes a file that an earlier process left there.
-    ///
-    /// # Errors
-    /// Another process listens there, the directory is missing, or this process may not write to it.
+    /// Binds a Unix socket at `path`, replacing a stale socket file. Fails if another process is
+    /// listening there.
     pub fn local(path: &Path, offer: Offer, security: Security) -> io::Result<Listener> {
         if UnixStream::connect(path).is_ok() {
             return Err(io::Error::from_raw_os_error(libc::EADDRINUSE));
@@ -82,15 +71,15 @@ impl Listener {
         offer: Offer,
         security: Security,
     ) -> io::Result<Listener> {
-        // SAFETY: the call takes no memory. On a socket that listens already it only sets the backlog.
+        // SAFETY: the call takes no pointers. On a listening socket it only sets the backlog.
         match unsafe { libc::listen(socket.as_raw_fd(), BACKLOG) } {
             0 => Ok(Listener { socket, path, offer, security }),
             _ => Err(io::Error::last_os_error()),
         }
     }
 
-    /// Waits for the next connection. A Unix connection is returned as a `TcpStream`, too: it is read, written and
-    /// closed in the same way.
+    /// Blocks until the next connection. Unix connections are also returned as a `TcpStream`, since
+    /// reading, writing and closing work the same way.
     pub(super) fn accept(&self) -> io::Result<TcpStream> {
         let socket = self.socket.as_raw_fd();
         // SAFETY: with null pointers the kernel writes no address.
@@ -148,13 +137,14 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("socket");
         let listen = || Listener::local(&path, Offer::All, Security::Plain);
-        // The file stays, as after `kill -9`. No listener: a child of another test could inherit it for a moment.
+        // Leave a stale file, as after `kill -9`. Don't use a listener: another test's child
+        // process could briefly inherit it.
         drop(std::os::unix::net::UnixDatagram::bind(&path).expect("a new file"));
         let first = listen().expect("nobody listens");
         let refused = listen().expect_err("the first one listens");
         assert_eq!(refused.kind(), io::ErrorKind::AddrInUse);
         UnixStream::connect(&path).expect("it still listens");
         drop(first);
-        listen().expect("it has ended");
+        listen().expect("the first one is closed");
     }
 }

@@ -1,4 +1,4 @@
-//! The body of a long answer, which is produced while the client receives it.
+//! The body of a large response, produced as the client receives it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,31 +13,30 @@ use super::{Call, grpc, json};
 use crate::api::LongResponse;
 use crate::api::status::{Code, Status};
 
-/// The rest of an answer could not be read, so its stream is reset.
+/// The rest of a response could not be read, so its stream is reset.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the answer was broken off")]
+#[error("the response was aborted")]
 pub(super) struct BrokenOff;
 
-/// A long answer that is being sent.
+/// A large response in flight.
 pub(super) struct Long {
     pieces: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
     form: Form,
-    /// The end of `pieces` releases the memory of the last one, so that must have been sent before.
+    /// Exhausting `pieces` releases the reservation, so the last chunk must be sent first.
     unsent: Unsent,
     call: Option<Call>,
 }
 
-/// The encoding of the answer.
 enum Form {
     /// One gRPC message.
     Grpc {
-        /// The length of the message, until the frame header has been written.
+        /// The message length, until the frame header has been written.
         len_bytes: Option<u32>,
-        /// Bytes of the message that were not read yet.
+        /// Bytes of the message not yet read.
         left_bytes: usize,
     },
     Json(json::LongJson),
-    /// Only the value of the one row, which has been read.
+    /// Just the value of a single row that was already read.
     Value(Option<Bytes>),
 }
 
@@ -51,7 +50,8 @@ impl Long {
         Long::new(long, Form::Json(json), call)
     }
 
-    /// A value without its row. `long` has nothing after this row, but its memory is in use until `value` is sent.
+    /// Sends a bare value. `long` has no more rows, but keeps its memory reserved until `value` is
+    /// sent.
     pub(super) fn value(long: LongResponse, value: Bytes, call: Call) -> Long {
         Long::new(long, Form::Value(Some(value)), call)
     }
@@ -70,7 +70,8 @@ impl Long {
         {
             return Poll::Ready(Some(Ok(Frame::data(self.unsent.add(Chunk::plain(value))))));
         }
-        // The length of a gRPC message tells whether there is another piece. It can be made while the last one is sent.
+        // With gRPC we know whether another chunk follows, and can produce it while the previous
+        // one is being sent.
         if !matches!(self.form, Form::Grpc { left_bytes: 1.., .. }) {
             ready!(self.unsent.poll_none(cx));
         }
@@ -115,7 +116,7 @@ mod tests {
     use crate::front::FrontEvent;
 
     #[test]
-    fn an_answer_ends_when_its_last_piece_was_sent() {
+    fn a_response_finishes_only_after_its_last_chunk_is_sent() {
         let pieces = ["ab", "c"].map(|piece| Ok::<_, Status>(Bytes::from(piece)));
         let pieces = Box::pin(stream::iter(pieces));
         let on_event = Rc::new(|_: FrontEvent| ());

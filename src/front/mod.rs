@@ -1,21 +1,22 @@
-//! The network side of the client API: accepts connections, serves HTTP/2 and HTTP/1.1 on one port, reads and writes
-//! gRPC frames, translates JSON, and serves the HTTP pages. It passes encoded protobuf messages to an implementation of
-//! [`Calls`], and, except for `raw`, knows no service, key or revision.
+//! The network side of the client API. Accepts connections, serves HTTP/2 and HTTP/1.1 on one port,
+//! handles gRPC framing and JSON translation, and serves the HTTP endpoints. It passes encoded
+//! protobuf messages to an implementation of [`Calls`] and, except for `raw`, knows nothing about
+//! services, keys or revisions.
 //!
 //! ```text
 //! listener    a listening socket
-//! listen      accepts connections and gives them to the cores
+//! listen      accepts connections and assigns them to cores
 //! open        limits the number of connections
-//! connection  detects the protocol, HTTP/1.1   http2     HTTP/2
-//! socket      a socket with its buffers        clock     deadlines
-//! route       chooses gRPC, gateway or page    access    hosts and origins that are allowed
-//! grpc        frames, metadata and status      deadline  the timeout of a call
-//! gzip        compressed requests              site      requests for pages of other sites
-//! raw         one key over plain HTTP          websocket  streams of JSON for browsers
-//! json        the JSON gateway                 pages     /health /version /metrics …
-//! body        response bodies                  relay     the body of a streaming call
-//! long        the body of a long answer        budget    a limit on partly received requests
-//! stop        closes connections when the member stops
+//! connection  protocol detection, HTTP/1.1     http2      HTTP/2
+//! socket      a buffered socket                clock      timers
+//! route       picks gRPC, gateway or endpoint  access     allowed hosts and origins
+//! grpc        frames, metadata and status      deadline   call timeouts
+//! gzip        compression                      site       detects cross-site requests
+//! raw         single keys over plain HTTP      websocket  JSON streams for browsers
+//! json        the JSON gateway                 endpoints  /health /version /metrics …
+//! body        response bodies                  relay      the body of a streaming call
+//! chunked     the body of a large response     budget     bounds partially received requests
+//! stop        closes connections on shutdown
 //! ```
 
 mod access;
@@ -67,44 +68,44 @@ pub use access::Access;
 pub use listen::{Acceptor, Connection, Incoming};
 pub use listener::{Listener, Offer, Security};
 
-/// Limits for connections, requests and answers.
+/// Limits on connections, requests and responses.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Open connections of the process. For a further one, a silent one of the busiest address is closed.
+    /// Open connections per process. Beyond this, an idle one from the busiest address is closed.
     pub connections_max: usize,
-    /// Open streams of a connection: `--max-concurrent-streams`; `u32::MAX` for no limit. Clients know it, and wait.
+    /// Open streams per connection (`--max-concurrent-streams`), or `u32::MAX` for no limit. It is
+    /// advertised to clients, which wait rather than exceed it.
     pub streams_max: u32,
-    /// Open streams of all connections together. A connection gets no more of them than it leaves for others;
+    /// Open streams across all connections. A connection gets no more than it leaves for others;
     /// further calls fail.
     pub all_streams_max: usize,
-    /// Largest message of a client: `--max-request-bytes` plus 512 KiB, as in etcd.
+    /// Largest client message: `--max-request-bytes` plus 512 KiB, as in etcd.
     pub message_bytes_max: usize,
-    /// Bytes of partly received requests, for all connections of a core together. Requests that wait for memory may have as
-    /// many.
+    /// Bytes of partially received requests per core. Requests waiting for memory have a separate
+    /// budget of the same size.
     pub partial_bytes_max: usize,
-    /// When that limit is reached, a request that has received nothing for this time can be refused.
+    /// At that limit, a request that has stalled for this long may be evicted.
     pub partial_pause_max: Duration,
-    /// Bytes of answers that are being made or sent, for all connections of a core together.
+    /// Bytes of responses being built or sent, per core.
     pub answer_bytes_max: usize,
-    /// While others wait for memory, a connection is closed when its client needs more than this time for a quarter of an
-    /// answer, or a sixth of this time if the others have reserved less. Otherwise it has ten times as long, and always
-    /// for a backup.
+    /// While others wait for memory, a client has this long to receive each quarter of a response,
+    /// or a sixth of it if the others hold less memory. Otherwise, and always for a backup, it has
+    /// ten times as long. A slower client is disconnected.
     pub answer_timeout: Duration,
-    /// An HTTP/2 ping is sent after this time without data from the client: `--grpc-keepalive-interval`. Zero
-    /// disables pings.
+    /// `--grpc-keepalive-interval`: idle time before an HTTP/2 ping is sent. Zero disables pings.
     pub keepalive_interval: Duration,
-    /// Time to answer a ping: `--grpc-keepalive-timeout`.
+    /// `--grpc-keepalive-timeout`: how long the client has to acknowledge a ping.
     pub keepalive_timeout: Duration,
-    /// A client may ping once in this time, or once in two hours if it has no call: `--grpc-keepalive-min-time`.
+    /// `--grpc-keepalive-min-time`: minimum interval between client pings. Without an open call, it
+    /// is two hours.
     pub ping_interval_min: Duration,
-    /// Connections whose TLS handshakes have not ended. One more ends one of the busiest address.
+    /// Concurrent TLS handshakes. Beyond this, one from the busiest address is aborted.
     pub handshakes_max: usize,
-    /// Time for a TLS handshake.
     pub handshake_timeout: Duration,
-    /// Time to send the first bytes of a connection, and the headers of an HTTP/1.1 request. An HTTP/1.1 connection
-    /// that is idle between two requests is closed after this time, too.
+    /// Timeout for a connection's first bytes and for HTTP/1.1 request headers. Also the idle
+    /// timeout between HTTP/1.1 requests.
     pub head_timeout: Duration,
-    /// When the member stops, running calls may continue for this time.
+    /// How long in-flight calls may continue on shutdown.
     pub grace: Duration,
 }
 
@@ -131,7 +132,7 @@ impl Default for Limits {
     }
 }
 
-/// An event for the metrics. `method` is an index into [`cored_proto::METHODS`].
+/// A metrics event. `method` is an index into [`cored_proto::METHODS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants say it")]
 pub enum FrontEvent {
@@ -142,7 +143,7 @@ pub enum FrontEvent {
         method: usize,
         code: Code,
     },
-    /// The duration of a call; only with [`Config::times`].
+    /// A call's duration. Only reported with [`Config::times`].
     Took {
         method: usize,
         took: Duration,
@@ -161,28 +162,27 @@ pub enum FrontEvent {
     },
 }
 
-/// Settings and callbacks of the front.
+/// The frontend's settings and callbacks.
 pub struct Config {
-    /// See [`Limits`].
     pub limits: Limits,
-    /// Which web pages may use the gateway and the HTTP pages.
+    /// Which websites may use the gateway and the HTTP endpoints.
     pub access: Access,
-    /// Returns the text of `/metrics`.
+    /// Renders `/metrics`.
     pub metrics: Box<dyn Fn() -> String>,
-    /// Returns the text of `/debug/vars`.
+    /// Renders `/debug/vars`.
     pub vars: Box<dyn Fn() -> String>,
-    /// Receives every event.
     pub on_event: Rc<dyn Fn(FrontEvent)>,
-    /// Whether to measure the duration of calls.
+    /// Whether to measure call durations.
     pub times: bool,
-    /// Blocks the core for a short time, until the socket can be read. Returns whether it can. Called when the core
-    /// has one connection only and has sent an answer. It may return `false` at once.
+    /// Briefly blocks the core until the socket is readable, and returns whether it is. Called
+    /// after sending a response if the core has only one connection. May return `false`
+    /// immediately.
     pub linger: Box<dyn Fn(RawFd) -> bool>,
 }
 
-/// The service behind the front: the [`Api`] of a core, or a simple service in tests.
+/// The service behind the frontend: a core's [`Api`], or a stub in tests.
 pub trait Calls: 'static {
-    /// Answers a unary call. Request and response are encoded messages.
+    /// Serves a unary call. The request and the response are encoded protobuf messages.
     fn unary(
         self: Rc<Self>,
         method: &'static Method,
@@ -190,7 +190,7 @@ pub trait Calls: 'static {
         request: Bytes,
     ) -> impl Future<Output = Result<Response, Status>> + 'static;
 
-    /// Serves a streaming call until it ends.
+    /// Serves a streaming call to completion.
     fn stream(
         self: Rc<Self>,
         method: &'static Method,
@@ -199,7 +199,7 @@ pub trait Calls: 'static {
         responses: Responses,
     ) -> impl Future<Output = ()> + 'static;
 
-    /// Returns the page at `path`; `None` if there is none.
+    /// Serves the HTTP endpoint at `path`. Returns `None` if there is none.
     fn page(
         self: Rc<Self>,
         path: String,
@@ -238,16 +238,16 @@ impl Calls for Api {
     }
 }
 
-/// The state that all connections of a core share.
+/// State shared by all connections of a core.
 struct Front<C> {
     config: Config,
     calls: Rc<C>,
-    /// gRPC path to index into [`METHODS`].
+    /// Maps a gRPC path to its index in [`METHODS`].
     methods: HashMap<String, usize>,
     clock: clock::Clock,
     buffers: Rc<socket::Buffers>,
     stop: stop::Stop,
-    /// JSON path below `/v3/` to index into [`METHODS`].
+    /// Maps a JSON path below `/v3/` to its index in [`METHODS`].
     routes: HashMap<&'static str, usize>,
     partial: budget::Budget,
     answers: Memory,
@@ -255,25 +255,25 @@ struct Front<C> {
     incoming: Incoming,
     heads: grpc::Heads,
     inbox: RefCell<cored_http2::Inbox>,
-    /// When a socket was read for the last time. The requests that were in it have arrived then.
+    /// When a socket was last read. Serves as the arrival time of the requests in that read.
     received: Cell<Instant>,
 }
 
-/// Properties of a connection, for all its requests.
+/// Per-connection properties that apply to all its requests.
 struct Origin {
     /// The protocols that its listener serves.
     offer: Offer,
-    /// Whether it has TLS.
+    /// Whether it uses TLS.
     is_secure: bool,
-    /// The common name of the client's certificate.
+    /// The client certificate's common name.
     common_name: Option<Arc<str>>,
-    /// The address of the client; `None` for a Unix socket.
+    /// `None` for a Unix socket.
     client: Option<SocketAddr>,
-    /// Whether the client has shown a certificate. A browser does so for any page.
+    /// Whether the client presented a certificate. A browser does so on behalf of any website.
     has_certificate: bool,
-    /// The request after which the connection becomes a WebSocket.
+    /// The request that upgrades the connection to a WebSocket.
     upgrade: websocket::Slot,
-    /// Its account of answer memory.
+    /// The connection's share of response memory.
     memory: Account,
 }
 
@@ -283,8 +283,9 @@ impl<C> Front<C> {
     }
 }
 
-/// Serves the connections of `incoming` on the current executor until the [`Acceptor`] stops. Then it sends GOAWAY to
-/// all clients, waits up to [`Limits::grace`] for running calls, closes the remaining connections, and returns.
+/// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all
+/// clients, waits up to [`Limits::grace`] for in-flight calls, and closes the remaining
+/// connections.
 pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
     let Limits { partial_bytes_max, partial_pause_max, .. } = config.limits;
@@ -318,9 +319,9 @@ pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
         runtime::spawn(connection::serve(Rc::clone(&front), connection));
     }
     front.stop.drain();
-    let mut over = front.clock.sleep(grace);
+    let mut grace_timer = front.clock.sleep(grace);
     poll_fn(|cx| match front.stop.poll_empty(cx) {
-        std::task::Poll::Pending => std::pin::Pin::new(&mut over).poll(cx),
+        std::task::Poll::Pending => std::pin::Pin::new(&mut grace_timer).poll(cx),
         done => done,
     })
     .await;
@@ -328,8 +329,8 @@ pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
     poll_fn(|cx| front.stop.poll_empty(cx)).await;
 }
 
-/// A running call, for the metrics. Dropping it reports its status: `Canceled` if none was set, because then the
-/// client has cancelled it.
+/// Tracks an in-flight call for the metrics, reporting its status on drop. If no status was set,
+/// the client must have cancelled it, so it reports `Canceled`.
 struct Call {
     on_event: Rc<dyn Fn(FrontEvent)>,
     method: usize,
@@ -345,8 +346,8 @@ impl Call {
         Call { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }
     }
 
-    /// Sets the final status code. This is a method because a closure or `async move` block that assigns the field
-    /// would capture only a copy of the field, and the call would be dropped too early.
+    /// Sets the final status code. This must be a method: a closure or `async move` block that
+    /// assigned the field would capture only a copy of it, and the call would be dropped too early.
     fn ends(&mut self, code: Code) {
         self.code = code;
     }

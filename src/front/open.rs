@@ -1,6 +1,6 @@
-//! Counts the open connections. When there are too many, closes one: of the address that has most, the one on which
-//! nothing was sent or received for the longest time. So a client that opens connections and forgets them keeps no
-//! other client out.
+//! Limits the number of open connections. At the limit, it evicts the longest-idle connection of
+//! the address with the most connections. A client that leaks connections thus cannot lock others
+//! out.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -11,30 +11,30 @@ use std::time::{Duration, Instant};
 
 use crate::turns::{Source, Turns};
 
-/// The first connection is closed when only this many more may be opened, or a sixteenth of all. So new connections
-/// need not wait until a core has closed old ones.
+/// Eviction starts this far below the limit (or a sixteenth of the limit, if less), so that new
+/// connections need not wait for a core to close old ones.
 const SPARE_MAX: usize = 64;
 
-/// How long a new connection waits for another one to be closed.
+/// How long a new connection waits for another to close.
 const CLOSE_WAIT: Duration = Duration::from_millis(250);
 
-/// Most connections that are looked at to find the one that was silent for the longest time.
-const LOOKS_MAX: usize = 256;
+/// Maximum connections examined when searching for the longest-idle one.
+const SCAN_MAX: usize = 256;
 
-/// The kernel tells the time of the last data with this precision.
+/// Resolution of the kernel's last-activity timestamps.
 const PRECISION: Duration = Duration::from_millis(100);
 
-/// When the process has no descriptors left, this many connections are closed, and as many fewer are allowed for
-/// [`SHORTAGE`].
-const YIELDED: usize = 4;
+/// When the process runs out of descriptors, this many connections are closed, and the limit is
+/// lowered accordingly for [`SHORTAGE_DURATION`].
+const EVICTED_PER_SHORTAGE: usize = 4;
 
-/// After this time, the others that needed descriptors probably have them, or need them no more.
-const SHORTAGE: Duration = Duration::from_secs(60);
+/// After this long, whatever needed descriptors has probably got them or no longer needs them.
+const SHORTAGE_DURATION: Duration = Duration::from_secs(60);
 
-/// Time between two lines of the log about too many connections.
+/// Minimum interval between "too many connections" log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// All open connections.
+/// Tracks all open connections.
 #[derive(Debug)]
 pub(super) struct Open {
     connections: Mutex<Connections>,
@@ -44,13 +44,14 @@ pub(super) struct Open {
 #[derive(Debug, Default)]
 struct Connections {
     max: usize,
-    /// The limit during a shortage of descriptors, and when that was noticed last.
+    /// The lowered limit during a descriptor shortage, and when the shortage was last seen.
     short: Option<(usize, Instant)>,
     count: usize,
     next: u64,
-    /// Connections that a core serves. The others still do their TLS handshakes, which have their own limits.
+    /// Connections that a core is serving. The rest are in TLS handshakes, which have their own
+    /// limits.
     served: HashMap<u64, Served>,
-    /// The keys of `served` by address, with the time since which a connection may have been silent.
+    /// The keys of `served` by address, ordered by last known activity.
     silent: Turns<Source, Reverse<(Instant, u64)>, ()>,
     logged: Option<Instant>,
 }
@@ -58,7 +59,7 @@ struct Connections {
 #[derive(Debug)]
 struct Served {
     source: Source,
-    /// Its time in `silent`.
+    /// Its timestamp in `silent`.
     since: Instant,
     socket: RawFd,
 }
@@ -67,7 +68,7 @@ struct Served {
 #[derive(Debug)]
 pub(super) struct Admission {
     all: Arc<Open>,
-    /// The count of the connection's core.
+    /// The open-connection counter of this connection's core.
     core: Arc<AtomicUsize>,
     number: u64,
     source: Source,
@@ -79,13 +80,12 @@ impl Open {
         Arc::new(Open { connections, closed: Condvar::new() })
     }
 
-    /// The number of open connections.
     pub(super) fn count(&self) -> usize {
         self.connections().count
     }
 
-    /// Counts a new connection, also in the count of its `core`. If there are too many, closes another one. Returns
-    /// `None` if that is not possible.
+    /// Registers a new connection, also counting it for its `core`. At the limit, evicts another
+    /// one first. Returns `None` if that fails.
     pub(super) fn admit(
         self: &Arc<Open>,
         source: Source,
@@ -94,7 +94,7 @@ impl Open {
         let mut connections = self.connections();
         let max = connections.max();
         if connections.count + SPARE_MAX.min(max / 16) >= max {
-            connections.close_silent();
+            connections.evict_idle();
             let is_full = |connections: &mut Connections| connections.count >= max;
             let waited = self.closed.wait_timeout_while(connections, CLOSE_WAIT, is_full);
             connections = waited.expect("never poisoned").0;
@@ -110,18 +110,19 @@ impl Open {
         Some(Admission { all: Arc::clone(self), core: Arc::clone(core), number, source })
     }
 
-    /// Closes silent connections, because the process has no descriptors left. For some time fewer connections are allowed,
-    /// so that new ones do not take these descriptors again.
+    /// Closes idle connections because the process is out of descriptors. Temporarily lowers the
+    /// limit so that new connections do not take the freed descriptors.
     pub(super) fn yield_descriptors(&self) {
         let mut connections = self.connections();
-        let fewer = connections.count.saturating_sub(YIELDED).max(YIELDED);
+        let fewer =
+            connections.count.saturating_sub(EVICTED_PER_SHORTAGE).max(EVICTED_PER_SHORTAGE);
         connections.short = Some((connections.max().min(fewer), Instant::now()));
-        for _ in 0..YIELDED {
-            connections.close_silent();
+        for _ in 0..EVICTED_PER_SHORTAGE {
+            connections.evict_idle();
         }
     }
 
-    /// Waits until a connection is closed, at most for `timeout`.
+    /// Waits up to `timeout` for a connection to close.
     pub(super) fn wait_for_close(&self, timeout: Duration) {
         drop(self.closed.wait_timeout(self.connections(), timeout).expect("never poisoned"));
     }
@@ -132,25 +133,25 @@ impl Open {
 }
 
 impl Connections {
-    /// How many may be open now.
+    /// The current connection limit.
     fn max(&self) -> usize {
-        let short = self.short.filter(|(_, noticed)| noticed.elapsed() < SHORTAGE);
+        let short = self.short.filter(|(_, noticed)| noticed.elapsed() < SHORTAGE_DURATION);
         short.map_or(self.max, |(fewer, _)| fewer)
     }
 
-    /// Closes the connection of the busiest address that was silent for the longest time.
-    fn close_silent(&mut self) {
-        for look in 1.. {
+    /// Closes the longest-idle connection of the busiest address.
+    fn evict_idle(&mut self) {
+        for attempt in 1.. {
             let Some((Reverse((since, number)), ())) = self.silent.take_excess() else { return };
             let served = self.served.get_mut(&number).expect("it is in both maps");
             let last = last_data(served.socket).unwrap_or(since);
-            if last > since + PRECISION && look < LOOKS_MAX {
+            if last > since + PRECISION && attempt < SCAN_MAX {
                 served.since = last;
                 self.silent.add(&[served.source], Reverse((last, number)), ());
                 continue;
             }
-            // SAFETY: the descriptor is open, because the admission is dropped before it is closed. The core notices that
-            // the connection has ended.
+            // SAFETY: the descriptor is open, because the admission is dropped before the socket is
+            // closed. The core will notice the shutdown.
             unsafe { libc::shutdown(served.socket, libc::SHUT_RDWR) };
             let (source, silent) = (served.source, last.elapsed());
             self.served.remove(&number);
@@ -167,12 +168,12 @@ impl Connections {
             connections = self.count,
             address = %source,
             silent = ?silent,
-            "too many connections: closing those that are silent, of the address that has most"
+            "too many connections: closing idle ones from the address with the most"
         );
     }
 }
 
-/// When data was last sent or received; `None` for a Unix socket.
+/// When data was last sent or received. `None` for a Unix socket.
 fn last_data(socket: RawFd) -> Option<Instant> {
     // SAFETY: all zeros is a valid `tcp_info`.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -188,8 +189,8 @@ fn last_data(socket: RawFd) -> Option<Instant> {
 }
 
 impl Admission {
-    /// Called by the core that serves the connection. From now on, `socket` can be shut down for other connections. So
-    /// the result must be dropped before the socket, whose descriptor could otherwise belong to something else already.
+    /// Makes `socket` eligible for eviction. Called by the core that serves it. The result must be
+    /// dropped before the socket, or eviction could shut down a reused descriptor.
     pub(super) fn watch(self, socket: RawFd) -> Admission {
         let (since, source) = (Instant::now(), self.source);
         let mut connections = self.all.connections();
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_connections_leave_their_descriptors_to_the_rest_of_the_process() {
+    fn idle_connections_are_evicted_to_free_descriptors() {
         let (open, core) = (Open::new(1000), Arc::default());
         let connect = || {
             let (client, server) = UnixStream::pair().expect("descriptors");
@@ -231,13 +232,13 @@ mod tests {
         };
         let mut connections: Vec<_> = (0..40).map(|_| connect().expect("few")).collect();
         open.yield_descriptors();
-        // The core that serves them notices that they have ended, and drops them.
-        for (mut client, admission, server) in connections.drain(..YIELDED) {
+        // The serving core notices the shutdown and drops them.
+        for (mut client, admission, server) in connections.drain(..EVICTED_PER_SHORTAGE) {
             assert_eq!(client.read(&mut [0]).expect("closed"), 0);
             drop((admission, server));
         }
-        assert_eq!(open.count(), 40 - YIELDED);
-        // A new one takes the place of another one, and no descriptor that was freed.
+        assert_eq!(open.count(), 40 - EVICTED_PER_SHORTAGE);
+        // A new connection must replace another one, not take a freed descriptor.
         assert!(connect().is_none());
         drop(connections.remove(0));
         drop(connections.remove(0));

@@ -1,6 +1,6 @@
-//! The HTTP pages: health, metrics and version. This file handles paths, methods and headers. The content comes from
-//! [`Config`](super::Config) and [`Calls::page`]. The page at `/` is a static file for browsers, which uses the
-//! other pages and the JSON gateway.
+//! The HTTP endpoints for health, metrics and version. This file handles paths, methods and
+//! headers; the content comes from [`Config`](super::Config) and [`Calls::page`]. `/` is a static
+//! web page that uses the other endpoints and the JSON gateway.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -25,17 +25,18 @@ const HTML: &str = "text/html; charset=utf-8";
 const JSON: &str = "application/json; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
-/// This page changes something, so it needs a POST, and none of another site.
-const CHANGING: &str = "/debug/take-over";
+/// This endpoint has side effects, so it requires a POST that is not cross-site.
+const TAKE_OVER_PATH: &str = "/debug/take-over";
 
-/// The page at `/`.
+/// The web page at `/`.
 pub(super) const START: &str = include_str!("page.html");
 
-/// Lets browsers run only the script of this page, with its own styles, and connect it only to this member.
-static START_POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
+/// The page's content security policy: only its own script and styles, and connections only to this
+/// member.
+static INDEX_POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
     let hash = |tag: &str| {
         let (_, rest) = START.split_once(&format!("<{tag}>")).expect("the page has this element");
-        let (content, _) = rest.split_once(&format!("</{tag}>")).expect("the element ends");
+        let (content, _) = rest.split_once(&format!("</{tag}>")).expect("a closing tag");
         BASE64_STANDARD.encode(Sha256::digest(content))
     };
     let policy = format!(
@@ -47,31 +48,31 @@ static START_POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
     HeaderValue::try_from(policy).expect("ASCII")
 });
 
-/// Whether [`Offer::Monitoring`](super::Offer::Monitoring) includes the page at `path`.
+/// Whether [`Offer::Monitoring`](super::Offer::Monitoring) includes `path`.
 pub(super) fn is_monitoring(path: &str) -> bool {
     let first = path.trim_start_matches('/').split('/').next();
     matches!(first, Some("metrics" | "health" | "livez" | "readyz"))
 }
 
-/// Memory that is reserved for a page before it is made. Checks of the health need so little that they get it at once,
-/// even if none is free.
+/// Memory to reserve before rendering a response. Health checks need so little that they get it
+/// immediately, even if none is free.
 fn expected_bytes(path: &str) -> usize {
     if is_monitoring(path) && path != "/metrics" { 1 << 10 } else { 256 << 10 }
 }
 
-/// The answer for an unknown path.
+/// The response for an unknown path.
 pub(super) fn missing() -> Response<Body> {
     text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-/// Answers a request for a page.
+/// Serves a request for an HTTP endpoint.
 pub(super) async fn answer<C: Calls, B>(
     front: &Front<C>,
     origin: &Origin,
     path: &str,
     request: &Request<B>,
 ) -> Response<Body> {
-    let changes = path == CHANGING;
+    let changes = path == TAKE_OVER_PATH;
     if changes
         && (request.method() != Verb::POST || site::is_foreign(request.headers(), request.uri()))
     {
@@ -90,7 +91,7 @@ pub(super) async fn answer<C: Calls, B>(
         _ => {
             let query = request.uri().query().unwrap_or_default();
             let mut caller = grpc::caller(request.headers(), origin);
-            // A browser presents its certificate for pages of any site.
+            // A browser presents its certificate on behalf of any website.
             caller.common_name.take_if(|_| site::is_foreign(request.headers(), request.uri()));
             Rc::clone(&front.calls).page(path.to_owned(), query.to_owned(), caller).await
         }
@@ -110,13 +111,13 @@ pub(super) async fn answer<C: Calls, B>(
             let content_type = HeaderValue::from_static(page.content_type);
             response.headers_mut().insert(CONTENT_TYPE, content_type);
             if path == "/" {
-                response.headers_mut().insert(CONTENT_SECURITY_POLICY, START_POLICY.clone());
+                response.headers_mut().insert(CONTENT_SECURITY_POLICY, INDEX_POLICY.clone());
             } else if !(path.starts_with("/livez") || path.starts_with("/readyz")) {
-                // etcd sends this header only with errors and with these two pages.
+                // etcd sends this header only with errors and for these two endpoints.
                 response.headers_mut().remove(NOSNIFF);
             }
             if path.starts_with("/debug/pprof/") {
-                // Without it, `go tool pprof` does not show the text of an error.
+                // Without this, `go tool pprof` does not print the error message.
                 response.headers_mut().insert("x-go-pprof", HeaderValue::from_static("1"));
             }
             response
@@ -124,7 +125,7 @@ pub(super) async fn answer<C: Calls, B>(
     }
 }
 
-/// A plain text. The header `nosniff` keeps browsers from treating it as anything else.
+/// A plain-text response. `nosniff` stops browsers from interpreting it as anything else.
 pub(super) fn text(status: StatusCode, body: impl Into<Cow<'static, str>>) -> Response<Body> {
     let bytes = match body.into() {
         Cow::Borrowed(text) => Bytes::from_static(text.as_bytes()),

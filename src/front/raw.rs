@@ -1,4 +1,5 @@
-//! `/v3/kv/raw/KEY`: one key over plain HTTP. The body is the value. etcd has nothing like it.
+//! `/v3/kv/raw/KEY`: access to a single key over plain HTTP, with the value as the body. etcd has
+//! no equivalent.
 //!
 //! ```text
 //! GET, HEAD  200 and the value, or 404     ?revision=N         an older value
@@ -9,11 +10,11 @@
 //!                                          If-None-Match: *    412 if the key exists
 //! ```
 //!
-//! The ETag is the revision in which the key was changed. Anybody who may write a key decides what a browser gets here, so
-//! the answers have headers that keep browsers from running or embedding it. Unlike the JSON gateway, this route is
-//! closed to pages of other sites: they can neither read nor write.
+//! The ETag is the key's mod revision. Anyone who can write a key controls what a browser receives
+//! here, so responses carry headers that stop browsers from executing or embedding it. Unlike the
+//! JSON gateway, this route allows no cross-site reads or writes.
 //!
-//! In the front, only this module knows messages of the API.
+//! This is the only frontend module that knows the API's messages.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -42,16 +43,16 @@ use super::{Call, Calls, Front, Origin, grpc, json, site};
 use crate::api::status::{Code, Status};
 use crate::api::{LongResponse, Response as Message, pages};
 
-/// The path before the key. The key may contain slashes, and everything else in percent escapes.
+/// The path prefix. The key that follows may contain slashes and percent escapes.
 pub(super) const PATH: &str = "/v3/kv/raw/";
 
 const FOREIGN: Status =
-    Status::fixed(Code::PermissionDenied, "pages of other sites must not change keys");
+    Status::fixed(Code::PermissionDenied, "cross-site requests must not change keys");
 const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found");
 const CHANGED: Status =
-    Status::fixed(Code::FailedPrecondition, "the key is not as If-Match or If-None-Match say");
+    Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
 
-/// Answers a request for `key`.
+/// Serves a request for `key`.
 pub(super) async fn answer<C, B>(
     front: &Front<C>,
     origin: &Origin,
@@ -137,7 +138,7 @@ async fn read<C: Calls>(
     Ok(response)
 }
 
-/// Reads a long answer up to its first row. It has no other, because the request names one key.
+/// Reads a chunked response up to its first row, which is the only one for a single key.
 async fn first_row(long: &mut LongResponse) -> Result<pb::RangeResponse, Status> {
     let mut range = pb::RangeResponse::default();
     while range.kvs.is_empty()
@@ -166,7 +167,7 @@ fn etag(mod_revision: i64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{mod_revision}\"")).expect("ASCII")
 }
 
-/// Whether `If-None-Match` names this revision.
+/// Whether `If-None-Match` matches this revision.
 fn is_known(headers: &HeaderMap, mod_revision: i64) -> bool {
     let tags = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
     tags.flat_map(|tags| tags.split(',')).any(|tag| {
@@ -218,7 +219,7 @@ where
     Ok(response)
 }
 
-/// The conditions of a write, from `If-Match` and `If-None-Match`.
+/// Converts `If-Match` and `If-None-Match` to compares.
 fn conditions(headers: &HeaderMap, key: &Bytes) -> Result<Vec<pb::Compare>, Status> {
     let compare = |result: CompareResult, target: CompareTarget, operand| pb::Compare {
         result: result.into(),
@@ -249,38 +250,38 @@ fn conditions(headers: &HeaderMap, key: &Bytes) -> Result<Vec<pb::Compare>, Stat
     Ok(conditions)
 }
 
-/// The revision in an ETag. The quotes may be missing, which is easier to type in a shell.
+/// Parses an ETag's revision. The quotes are optional, to make it easier to type in a shell.
 fn revision(tag: &str) -> Option<i64> {
     tag.trim_matches('"').parse().ok()
 }
 
-/// Reads a request body.
+/// Buffers a request body.
 async fn whole<C, B>(front: &Front<C>, origin: &Origin, mut body: B) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
     let bytes_max = front.config.limits.message_bytes_max;
     let mut held = front.partial.of(origin.memory.number()).share();
-    let mut have = BytesMut::new();
+    let mut buffer = BytesMut::new();
     loop {
         let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
         match held.wait(frame).await?.map(|frame| frame.map(Frame::into_data)) {
-            None => return Ok(have.freeze()),
+            None => return Ok(buffer.freeze()),
             Some(Ok(Ok(piece))) => {
                 held.add(piece.len())?;
-                have.extend_from_slice(&piece);
+                buffer.extend_from_slice(&piece);
             }
             // Trailers.
             Some(Ok(Err(_))) => {}
             Some(Err(_)) => return Err(invalid("unexpected EOF")),
         }
-        if have.len() > bytes_max {
-            return Err(json::too_large(have.len(), bytes_max));
+        if buffer.len() > bytes_max {
+            return Err(json::too_large(buffer.len(), bytes_max));
         }
     }
 }
 
-/// Calls the method of a JSON route.
+/// Calls the method behind a JSON route.
 async fn ask<C: Calls>(
     front: &Front<C>,
     origin: &Origin,
@@ -306,7 +307,7 @@ fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|_| json::MALFORMED)
 }
 
-/// A number in the query; 0 if it is missing.
+/// Parses a numeric query parameter, defaulting to 0.
 fn number(parts: &Parts, name: &str) -> Result<i64, Status> {
     match pages::values(parts.uri.query().unwrap_or_default(), name).next() {
         None => Ok(0),

@@ -1,6 +1,6 @@
-//! The body of a streaming call. Polling the body also runs the handler and reads the client's messages, so that all
-//! three end together when the client resets the stream, or after the timeout of the call. [`Writing`] encodes the
-//! messages: as gRPC frames, or as lines of JSON.
+//! The body of a streaming call. Polling the body also runs the handler and reads the client's
+//! messages, so all three stop together when the client resets the stream or the call times out.
+//! [`Writing`] encodes the messages as gRPC frames or JSON lines.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -17,19 +17,21 @@ use super::{Call, deadline, grpc};
 use crate::api::status::{Code, Status};
 use crate::api::stream::Requests;
 
-/// Waiting messages are combined up to about this size: the largest HTTP/2 frame that every client accepts.
-const TOGETHER_BYTES: usize = 16 << 10;
+/// Queued messages are batched up to about this size, the largest HTTP/2 frame that every client
+/// accepts.
+const BATCH_BYTES: usize = 16 << 10;
 
-/// Encodes the messages and the end of a stream.
+/// Encodes a stream's messages and final status.
 pub(super) trait Writing {
     /// Appends one message.
     fn message(&self, message: Bytes, out: &mut BytesMut);
 
-    /// Appends the end of the stream, and returns the trailers. Without a status the call succeeded.
+    /// Appends the end of the stream and returns the trailers. No status means success.
     fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap>;
 
-    /// Whether messages are gRPC frames. These are combined, and a single one is sent without a copy. All others get an HTTP
-    /// chunk each, as from etcd: clients such as etcd3gw parse every chunk as one JSON document.
+    /// Whether messages are gRPC frames, which are batched, or sent without a copy if alone.
+    /// Otherwise each message gets its own HTTP chunk, as in etcd: clients such as etcd3gw parse
+    /// every chunk as one JSON document.
     fn framed(&self) -> bool;
 }
 
@@ -53,27 +55,27 @@ impl Writing for Frames {
     }
 }
 
-/// A future that is dropped when it has completed.
+/// A future that the relay polls, and drops once it completes.
 pub(super) type Side = Pin<Box<dyn Future<Output = ()>>>;
 
 /// The body of a streaming response.
 pub(super) struct Relay {
-    /// The service's handler. It reads requests and writes responses.
+    /// The service's handler, which reads requests and writes responses.
     handler: Option<Side>,
     /// Moves the client's messages into the handler's queue.
     pump: Option<Side>,
-    /// The message that [`Relay::poll_first`] has taken.
+    /// The message taken by [`Relay::poll_first`].
     first: Option<Bytes>,
     output: Requests,
     unsent: Unsent,
-    /// Whether a long piece may be among them.
+    /// Whether `unsent` may include a large chunk.
     is_long_unsent: bool,
     writing: Box<dyn Writing>,
     trailers: Option<HeaderMap>,
     ended: bool,
-    /// For bidirectional streams, which would not end by themselves when the member stops.
+    /// Set for bidirectional streams, which would not finish on their own during shutdown.
     stop: Option<Ticket>,
-    /// Completes when the call has exceeded its timeout.
+    /// Completes when the call's deadline expires.
     due: Option<Sleep>,
     call: Call,
 }
@@ -89,9 +91,10 @@ impl Relay {
         due: Option<Sleep>,
     ) -> Relay {
         let (handler, pump) = (Some(handler), Some(pump));
-        // A bidirectional stream lasts as long as its client wants. All others end by themselves.
-        let lasting = METHODS[call.method].kind == Kind::BidiStream;
-        let stop = lasting.then(|| stop.join());
+        // A bidirectional stream stays open as long as its client wants. All others finish on their
+        // own.
+        let is_bidirectional = METHODS[call.method].kind == Kind::BidiStream;
+        let stop = is_bidirectional.then(|| stop.join());
         Relay {
             handler,
             pump,
@@ -108,8 +111,8 @@ impl Relay {
         }
     }
 
-    /// Waits for the first message or the end. The gateway calls this before it sends the HTTP status, which depends
-    /// on it. The message is kept for [`Relay::poll_frame`].
+    /// Waits for the first message or the end of the stream. The gateway needs this to choose the
+    /// HTTP status. The message is kept for [`Relay::poll_frame`].
     pub(super) fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<First> {
         match self.poll_output(cx) {
             Poll::Pending => Poll::Pending,
@@ -128,13 +131,13 @@ impl Relay {
         }
     }
 
-    /// The next piece of the body. Handler and reader are polled only when no message waits and all long pieces are
-    /// sent, so a client that does not read stops them.
+    /// Returns the body's next chunk. For backpressure, the handler and the pump are polled only
+    /// when no message is queued and all large chunks have been sent.
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Chunk>>> {
         let frame = ready!(self.next_frame(cx));
         Poll::Ready(frame.map(|frame| {
             frame.map_data(|chunk| {
-                self.is_long_unsent |= chunk.remaining() >= TOGETHER_BYTES;
+                self.is_long_unsent |= chunk.remaining() >= BATCH_BYTES;
                 self.unsent.add(chunk)
             })
         }))
@@ -190,7 +193,7 @@ impl Relay {
         polled
     }
 
-    /// Returns one piece with `first` and, for gRPC, the messages that wait after it.
+    /// Builds one chunk from `first` and, for gRPC, the messages queued behind it.
     fn gather(&mut self, first: Bytes, cx: &mut Context<'_>) -> Frame<Chunk> {
         self.call.message_sent();
         if !self.writing.framed() {
@@ -198,7 +201,7 @@ impl Relay {
             self.writing.message(first, &mut line);
             return Frame::data(Chunk::plain(line.freeze()));
         }
-        if first.len() >= TOGETHER_BYTES {
+        if first.len() >= BATCH_BYTES {
             return Frame::data(Chunk::framed(first));
         }
         let mut second = match self.output.poll_next(cx) {
@@ -206,12 +209,12 @@ impl Relay {
             Poll::Ready(end) => return self.last(first, end.and_then(Result::err)),
             Poll::Pending => return Frame::data(Chunk::framed(first)),
         };
-        let mut out = BytesMut::with_capacity(TOGETHER_BYTES.min(4 * first.len() + 256));
+        let mut out = BytesMut::with_capacity(BATCH_BYTES.min(4 * first.len() + 256));
         self.writing.message(first, &mut out);
         while let Some(message) = second.take() {
             self.call.message_sent();
             self.writing.message(message, &mut out);
-            if out.len() < TOGETHER_BYTES {
+            if out.len() < BATCH_BYTES {
                 match self.output.poll_next(cx) {
                     Poll::Ready(Some(Ok(message))) => second = Some(message),
                     Poll::Ready(end) => self.end(end.and_then(Result::err).as_ref(), &mut out),
@@ -247,12 +250,12 @@ impl Relay {
     }
 }
 
-/// The first event of a stream.
+/// A stream's first event.
 pub(super) enum First {
-    /// A message, which begins the body.
+    /// A message, which starts the body.
     Message,
     /// The stream failed before its first message.
     Failed(Status),
-    /// The stream ended without messages.
+    /// The stream finished without any messages.
     Nothing,
 }

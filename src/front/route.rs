@@ -1,5 +1,5 @@
-//! Chooses who answers a request: gRPC, the JSON gateway or the HTTP pages. Checks the access of web pages, except for
-//! gRPC, and adds etcd's CORS headers.
+//! Routes a request to gRPC, the JSON gateway or an HTTP endpoint. For non-gRPC requests, it also
+//! applies the browser access rules and adds etcd's CORS headers.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -17,10 +17,11 @@ use super::listener::Offer;
 use super::{Calls, Front, Origin, grpc, json, pages, raw, websocket};
 use crate::runtime;
 
-/// A longer path is not found instead of redirected: a few bytes of a request can refer to a long one.
+/// Longer paths get a 404 instead of a redirect, because HPACK lets a few request bytes refer to a
+/// long path.
 const MOVED_BYTES_MAX: usize = 256;
 
-/// Starts to answer a request over HTTP/2. Returns what its head says if it is a gRPC call that can begin.
+/// Starts serving an HTTP/2 request. If it is a valid gRPC call, returns its parsed headers.
 pub(super) fn of_http2<C: Calls>(
     front: &Rc<Front<C>>,
     origin: &Rc<Origin>,
@@ -52,7 +53,7 @@ pub(super) fn of_http2<C: Calls>(
     None
 }
 
-/// Answers all requests but gRPC's, of HTTP/1.1 and HTTP/2.
+/// Serves any non-gRPC request, over HTTP/1.1 or HTTP/2.
 pub(super) async fn answer<C, B>(
     front: &Rc<Front<C>>,
     origin: &Rc<Origin>,
@@ -118,7 +119,7 @@ where
     response
 }
 
-/// Allows browsers to use the answer on pages of this origin.
+/// Lets pages from `origin` read the response.
 fn cors(headers: &mut HeaderMap, origin: HeaderValue) {
     for (name, value) in [
         ("access-control-allow-headers", "accept, content-type, authorization"),
@@ -129,7 +130,8 @@ fn cors(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert("access-control-allow-origin", origin);
 }
 
-/// Decodes percent escapes. A path that is not UTF-8 then is returned as it was, and matches nothing.
+/// Decodes percent escapes. If the result is not UTF-8, returns the path unchanged, which matches
+/// no route.
 fn decoded(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
@@ -156,15 +158,16 @@ fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// The path to which Go's router redirects a path with `.`, `..` or empty parts; `None` if it has none of them.
+/// Returns where Go's router would redirect a path with `.`, `..` or empty segments, or `None` if
+/// it has none.
 fn cleaned(path: &str) -> Option<String> {
     if path == "/v3" {
         return Some("/v3/".into());
     }
     let odd = |part: &str| matches!(part, "" | "." | "..");
     if !path.starts_with('/') || !path[1..].trim_end_matches('/').split('/').any(odd) {
-        let straight = path == "/" || !path.ends_with("//");
-        if straight {
+        let is_canonical = path == "/" || !path.ends_with("//");
+        if is_canonical {
             return None;
         }
     }
@@ -181,18 +184,18 @@ fn cleaned(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-/// Redirects to a decoded path. It is escaped again as in Go: browsers read `/\evil.example` as the address of another
-/// site.
+/// Redirects to a decoded path. It is re-escaped as in Go, because browsers treat `/\evil.example`
+/// as another site's address.
 fn moved(path: &str, query: Option<&str>) -> Response<Body> {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte);
-    let mut place = grpc::percent_encoded(path, stays);
+    let mut location = grpc::percent_encoded(path, stays);
     if let Some(query) = query {
-        place.extend(["?", query]);
+        location.extend(["?", query]);
     }
     let mut response = Response::new(Body::Nothing);
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    if let Ok(place) = HeaderValue::try_from(place) {
-        response.headers_mut().insert(LOCATION, place);
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(LOCATION, location);
     }
     response
 }
@@ -202,7 +205,7 @@ mod tests {
     use super::{LOCATION, cleaned, decoded, moved};
 
     #[test]
-    fn roundabout_paths_are_sent_to_the_straight_one() {
+    fn non_canonical_paths_are_redirected() {
         for (path, clean) in [
             ("/v3", "/v3/"),
             ("/v3//kv/put", "/v3/kv/put"),
@@ -221,18 +224,18 @@ mod tests {
 
     #[test]
     fn a_redirect_stays_on_this_site() {
-        for (path, query, place) in [
+        for (path, query, location) in [
             ("/\\evil.example/x", None, "/%5Cevil.example/x"),
             ("/\t/evil.example", None, "/%09/evil.example"),
             ("/a b?c%/\u{e9}", Some("d=%20"), "/a%20b%3Fc%25/%C3%A9?d=%20"),
             ("/v3/", None, "/v3/"),
         ] {
-            assert_eq!(moved(path, query).headers()[LOCATION], place);
+            assert_eq!(moved(path, query).headers()[LOCATION], location);
         }
     }
 
     #[test]
-    fn escapes_are_undone_where_they_are_some() {
+    fn only_valid_escapes_are_decoded() {
         for (path, text) in
             [("/%70ut", "/put"), ("/a", "/a"), ("/%", "/%"), ("/%zz%4", "/%zz%4"), ("/%ff", "/%ff")]
         {

@@ -1,16 +1,17 @@
-//! Recognizes requests that a browser makes for a page of another site. Such a page may be hostile, and the browser can
-//! reach members that the page's author cannot: on the user's machine, behind a firewall, or with the user's certificate.
+//! Detects cross-site requests: those that a browser makes on behalf of another site's page. That
+//! page may be hostile, and the browser can reach members that its author cannot: on the user's
+//! machine, behind a firewall, or with the user's certificate.
 //!
-//! The JSON gateway admits these requests, as etcd does with its default `--cors=*`. They are refused where they could do
-//! more than in etcd.
+//! The JSON gateway allows these requests, as etcd does with its default `--cors=*`. They are
+//! rejected wherever they could do more than in etcd.
 
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, Uri};
 
-/// Whether another site has caused this request. Clients that are no browsers send neither header.
+/// Whether the request is cross-site. Non-browser clients send neither of the headers used here.
 pub(super) fn is_foreign(headers: &HeaderMap, uri: &Uri) -> bool {
     let header = |name| headers.get(name).map(http::HeaderValue::as_bytes);
-    // Only newer browsers send it, and only to hosts that they trust, such as localhost.
+    // Only newer browsers send this, and only to trusted hosts such as localhost.
     if let Some(relation) = header("sec-fetch-site") {
         return !matches!(relation, b"same-origin" | b"none");
     }
@@ -18,7 +19,7 @@ pub(super) fn is_foreign(headers: &HeaderMap, uri: &Uri) -> bool {
     let authority = uri.authority().map(|authority| authority.as_str().as_bytes());
     let host = header(HOST.as_str()).or(authority);
     let name = origin.windows(3).position(|text| text == b"://").map(|at| &origin[at + 3..]);
-    // A page without a site has the origin `null`.
+    // A page with an opaque origin sends `null`.
     !matches!((name, host), (Some(name), Some(host)) if name.eq_ignore_ascii_case(host))
 }
 
@@ -27,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_of_other_sites_are_told_from_own_ones_and_from_other_clients() {
+    fn only_cross_site_browser_requests_are_flagged() {
         for (headers, foreign) in [
             (&[][..], false),
             (&[("sec-fetch-site", "none")], false),

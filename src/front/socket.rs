@@ -1,6 +1,6 @@
-//! A socket, with or without TLS, also with hyper's I/O traits. What is written goes to a buffer, which the connection's
-//! task sends at the end of its turn. So all responses that are ready together need one system call, and few TLS
-//! records.
+//! A buffered socket with optional TLS, which also implements hyper's I/O traits. The connection's
+//! task flushes the output at the end of each poll, so responses that are ready together need one
+//! system call and few TLS records.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,24 +16,24 @@ use hyper::rt::{ReadBufCursor, Write as _};
 use crate::runtime::Stream;
 use crate::tls::Session;
 
-/// When this many bytes are buffered, hyper's next write waits until the socket has taken them.
-const GATHERED_MAX: usize = 128 << 10;
+/// Once this much is buffered, hyper's next write waits for a flush.
+const BUFFERED_MAX: usize = 128 << 10;
 
-/// A write of at least this size goes to the socket directly if the buffer is empty: a copy would cost more than the
-/// system call.
+/// Writes of at least this size bypass an empty buffer: copying would cost more than the system
+/// call.
 const DIRECT_MIN: usize = 64 << 10;
 
-/// Most bytes that are received in one turn of a connection. Then other tasks run, so that a client that sends continuously
-/// does not occupy the core.
+/// Maximum bytes read per poll of a connection before yielding, so that a client that sends
+/// continuously cannot monopolize the core.
 const READ_MAX: usize = 64 << 10;
 
-/// Number of empty output buffers that are kept for reuse.
+/// Maximum empty output buffers kept for reuse.
 const SPARE_MAX: usize = 64;
 
-/// Largest output buffer that is kept.
-const SPARE_BYTES_MAX: usize = 2 * GATHERED_MAX;
+/// Larger output buffers are not reused.
+const SPARE_BYTES_MAX: usize = 2 * BUFFERED_MAX;
 
-/// Buffers that the sockets of a core share, so that an idle connection needs none.
+/// Buffers shared by a core's sockets, so that idle connections hold none.
 #[derive(Debug)]
 pub(super) struct Buffers {
     read: RefCell<Box<[u8]>>,
@@ -60,7 +60,7 @@ impl Buffers {
     }
 }
 
-/// A socket. Clones share it: one is hyper's, the other belongs to the connection's task.
+/// A socket handle. hyper and the connection's task each hold a clone.
 pub(super) struct Socket<O> {
     owner: Rc<O>,
     state: Rc<RefCell<State>>,
@@ -75,18 +75,19 @@ impl<O> Clone for Socket<O> {
 struct State {
     stream: Stream,
     session: Option<Box<Session>>,
-    /// Decrypted bytes that hyper has not read yet. Without TLS only the first bytes of a connection go here.
+    /// Decrypted bytes that hyper has not read yet. Without TLS, only a connection's first bytes go
+    /// here.
     unread: BytesMut,
-    /// Buffered output that TLS has not encrypted yet.
+    /// Output waiting to be encrypted.
     unsealed: Vec<u8>,
-    /// Buffered output for the socket, and how much of it has been sent.
+    /// Output ready for the socket, and how much of it has been sent.
     out: Vec<u8>,
     sent: usize,
-    /// Bytes that were received in this turn.
+    /// Bytes received in the current poll.
     read: usize,
-    /// The last read found nothing.
+    /// The last read would have blocked.
     starved: bool,
-    /// [`Socket::linger`] found that the socket can be read. The executor does not know it yet.
+    /// [`Socket::linger`] found the socket readable, which the executor does not know yet.
     readable: bool,
     closed: bool,
 }
@@ -99,8 +100,7 @@ pub(super) trait Owner {
 }
 
 impl<O: Owner> Socket<O> {
-    /// # Errors
-    /// The operating system cannot watch more sockets, or the client has sent invalid TLS records.
+    /// Fails if the socket cannot be registered, or the client has sent invalid TLS records.
     pub(super) fn new(
         owner: Rc<O>,
         stream: TcpStream,
@@ -108,7 +108,7 @@ impl<O: Owner> Socket<O> {
     ) -> io::Result<Socket<O>> {
         let mut unread = BytesMut::new();
         if let Some(session) = &mut session {
-            // Data may have arrived together with the end of the handshake.
+            // Data may have arrived along with the end of the handshake.
             session.open(&[], &mut unread)?;
         }
         let state = State {
@@ -126,12 +126,11 @@ impl<O: Owner> Socket<O> {
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
     }
 
-    /// The descriptor of the socket.
     pub(super) fn fd(&self) -> RawFd {
         self.state.borrow().stream.as_raw_fd()
     }
 
-    /// Whether the client's first bytes are `start`. They stay in `unread`, so hyper reads them again.
+    /// Peeks at whether the client's first bytes are `start`. They stay in `unread` for hyper.
     pub(super) fn poll_begins_with(
         &self,
         cx: &mut Context<'_>,
@@ -146,24 +145,25 @@ impl<O: Owner> Socket<O> {
             if have == start.len() {
                 return Poll::Ready(Ok(true));
             }
-            // Not more than needed: hyper reads the rest without the copy in `unread`.
+            // Read no more than needed, so that hyper can read the rest without a copy through
+            // `unread`.
             if !ready!(state.poll_receive(cx, &*self.owner, start.len() - have))? {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
         }
     }
 
-    /// Called at the beginning of each turn: [`READ_MAX`] may be read again.
+    /// Resets the [`READ_MAX`] budget. Call at the start of each poll of the connection.
     pub(super) fn begin_turn(&self) {
         self.state.borrow_mut().read = 0;
     }
 
-    /// Sends the buffered output. Ready when the buffer is empty.
+    /// Flushes the buffered output.
     pub(super) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.state.borrow_mut().poll_send(cx, &*self.owner)
     }
 
-    /// Receives bytes into `into`. Returns false when the client has closed its side.
+    /// Receives bytes into `into`. Returns false at EOF.
     pub(super) fn poll_receive(
         &self,
         cx: &mut Context<'_>,
@@ -177,7 +177,7 @@ impl<O: Owner> Socket<O> {
         Poll::Ready(Ok(true))
     }
 
-    /// Receives bytes and passes them to `take`; `None` when the client has closed its side.
+    /// Receives bytes and passes them to `take`. Returns `None` at EOF.
     pub(super) fn poll_read_with<T>(
         &self,
         cx: &mut Context<'_>,
@@ -192,11 +192,11 @@ impl<O: Owner> Socket<O> {
         if state.unread.is_empty() && !ready!(state.poll_receive(cx, &*self.owner, READ_MAX))? {
             return Poll::Ready(Ok(None));
         }
-        // An idle connection has no buffer.
+        // Idle connections hold no buffer.
         Poll::Ready(Ok(Some(take(&std::mem::take(&mut state.unread)))))
     }
 
-    /// Buffers `output`, and leaves it empty.
+    /// Moves `output` into the output buffer.
     pub(super) fn add_output(&self, output: &mut Vec<u8>) {
         let mut state = self.state.borrow_mut();
         let gathering = state.gathering(self.owner.buffers());
@@ -207,7 +207,8 @@ impl<O: Owner> Socket<O> {
         }
     }
 
-    /// Sends the buffered output and closes the connection. With `discards`, waits until the client has closed it, too.
+    /// Flushes and closes the connection. With `discards`, then discards input until the client
+    /// closes too.
     pub(super) fn poll_close(&self, discards: bool, cx: &mut Context<'_>) -> Poll<()> {
         if ready!(Pin::new(&mut self.clone()).poll_shutdown(cx)).is_err() || !discards {
             return Poll::Ready(());
@@ -221,18 +222,18 @@ impl<O: Owner> Socket<O> {
         Poll::Ready(())
     }
 
-    /// Buffers what `write` appends, however much that is. The caller waits for [`Socket::poll_send`] in between.
+    /// Buffers whatever `write` appends, without limit. The caller must await [`Socket::poll_send`]
+    /// between calls.
     pub(super) fn push(&self, write: impl FnOnce(&mut Vec<u8>)) {
         write(self.state.borrow_mut().gathering(self.owner.buffers()));
     }
 
-    /// How many bytes of output are buffered.
     pub(super) fn output_bytes(&self) -> usize {
         self.state.borrow().gathered()
     }
 
-    /// If everything was read, calls `wait`, which blocks until the socket can be read. Returns whether it can;
-    /// then the next read calls `recv` directly, not through the executor.
+    /// If all input has been read, calls `wait` to block until the socket is readable, and returns
+    /// whether it is. If so, the next read calls `recv` directly, bypassing the executor.
     pub(super) fn linger(&self, wait: impl FnOnce(RawFd) -> bool) -> bool {
         let mut state = self.state.borrow_mut();
         state.readable = state.starved && wait(state.stream.as_raw_fd());
@@ -264,18 +265,17 @@ impl State {
         }
     }
 
-    /// Receives bytes into `unread`, at most `most` if there is no TLS. Returns false when the client has
-    /// closed its side.
+    /// Receives bytes into `unread`, up to `limit` without TLS. Returns false at EOF.
     fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
         owner: &impl Owner,
-        most: usize,
+        limit: usize,
     ) -> Poll<io::Result<bool>> {
         let mut buffer = owner.buffers().read.borrow_mut();
         loop {
             let Some(session) = &self.session else {
-                let count = ready!(self.poll_socket(cx, owner, &mut buffer[..most]))?;
+                let count = ready!(self.poll_socket(cx, owner, &mut buffer[..limit]))?;
                 self.unread.extend_from_slice(&buffer[..count]);
                 return Poll::Ready(Ok(count > 0));
             };
@@ -291,7 +291,7 @@ impl State {
         }
     }
 
-    /// Reads from the socket into `buffer`, at most [`READ_MAX`] in one turn.
+    /// Reads from the socket into `buffer`, yielding after [`READ_MAX`] bytes per poll.
     fn poll_socket(
         &mut self,
         cx: &mut Context<'_>,
@@ -303,10 +303,10 @@ impl State {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let most = buffer.len().min(READ_MAX - self.read);
-        let read = match self.read_at_once(&mut buffer[..most]) {
+        let limit = buffer.len().min(READ_MAX - self.read);
+        let read = match self.read_directly(&mut buffer[..limit]) {
             Some(read) => Poll::Ready(read),
-            None => self.stream.poll_read(cx, &mut buffer[..most]),
+            None => self.stream.poll_read(cx, &mut buffer[..limit]),
         };
         self.starved = read.is_pending();
         let count = ready!(read)?;
@@ -315,9 +315,9 @@ impl State {
         Poll::Ready(Ok(count))
     }
 
-    /// Reads with `recv` if [`Socket::linger`] found data. The executor would not try: it has registered the socket and
-    /// waits for its event. `None` if there is nothing to read.
-    fn read_at_once(&mut self, buffer: &mut [u8]) -> Option<io::Result<usize>> {
+    /// Calls `recv` if [`Socket::linger`] found data. The executor would not try, because it is
+    /// still waiting for a readiness event. Returns `None` if there is nothing to read.
+    fn read_directly(&mut self, buffer: &mut [u8]) -> Option<io::Result<usize>> {
         if !std::mem::take(&mut self.readable) {
             return None;
         }
@@ -330,7 +330,7 @@ impl State {
         }
     }
 
-    /// The buffer for more output.
+    /// The buffer to append output to.
     fn gathering(&mut self, buffers: &Buffers) -> &mut Vec<u8> {
         let gathering = match self.session {
             Some(_) => &mut self.unsealed,
@@ -356,8 +356,8 @@ impl<O: Owner> hyper::rt::Read for Socket<O> {
         let state = &mut *self.state.borrow_mut();
         if state.unread.is_empty() && state.session.is_none() {
             let mut buffer = self.owner.buffers().read.borrow_mut();
-            let most = buffer.len().min(into.remaining());
-            let count = ready!(state.poll_socket(cx, &*self.owner, &mut buffer[..most]))?;
+            let limit = buffer.len().min(into.remaining());
+            let count = ready!(state.poll_socket(cx, &*self.owner, &mut buffer[..limit]))?;
             into.put_slice(&buffer[..count]);
             return Poll::Ready(Ok(()));
         }
@@ -368,7 +368,7 @@ impl<O: Owner> hyper::rt::Read for Socket<O> {
         into.put_slice(&state.unread[..count]);
         state.unread.advance(count);
         if state.unread.is_empty() {
-            // An idle connection has no buffer.
+            // Idle connections hold no buffer.
             state.unread = BytesMut::new();
         }
         Poll::Ready(Ok(()))
@@ -383,7 +383,7 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
-        if state.gathered() >= GATHERED_MAX {
+        if state.gathered() >= BUFFERED_MAX {
             ready!(state.poll_send(cx, &*self.owner))?;
         }
         if state.out.is_empty() && bytes.len() >= DIRECT_MIN && state.session.is_none() {
@@ -391,17 +391,17 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
             self.owner.sent(count);
             return Poll::Ready(Ok(count));
         }
-        let count = bytes.len().min(GATHERED_MAX);
+        let count = bytes.len().min(BUFFERED_MAX);
         state.gathering(self.owner.buffers()).extend_from_slice(&bytes[..count]);
-        if state.sent >= GATHERED_MAX {
-            // With a slow reader the buffer may never become empty: remove what has been sent.
+        if state.sent >= BUFFERED_MAX {
+            // With a slow reader the buffer may never drain, so discard what has been sent.
             state.out.drain(..state.sent);
             state.sent = 0;
         }
         Poll::Ready(Ok(count))
     }
 
-    /// Always ready: the connection's task sends after each poll of hyper.
+    /// Always ready: the connection's task flushes after each poll of hyper.
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -412,7 +412,7 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
         let state = &mut *state;
         if !state.closed {
             if let Some(session) = &mut state.session {
-                // A second call adds nothing.
+                // This is idempotent.
                 session.close(&mut state.out);
                 ready!(state.poll_send(cx, &*self.owner))?;
             }

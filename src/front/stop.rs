@@ -1,23 +1,22 @@
-//! Informs all connections of a core that the member stops, and reports when none is left.
+//! Notifies a core's connections of shutdown, and reports when all have closed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// The stages of stopping.
+/// The stages of a shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// The member does not stop.
     #[default]
     Serving,
-    /// No new calls. Running calls may finish.
+    /// No new calls are accepted, but in-flight calls may finish.
     Draining,
-    /// All connections are closed at once.
+    /// All connections are closed immediately.
     Cut,
 }
 
-/// The stage of a core, and the connections that wait for it to change. Clones share it.
+/// A core's shutdown stage and the connections watching it. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stop(Rc<Shared>);
 
@@ -25,7 +24,7 @@ pub(super) struct Stop(Rc<Shared>);
 struct Shared {
     stage: Cell<Stage>,
     next: Cell<u64>,
-    /// One entry for each connection, with its waker once it was polled.
+    /// One entry per connection, with its waker once it has been polled.
     live: RefCell<HashMap<u64, Option<Waker>>>,
     empty: RefCell<Option<Waker>>,
 }
@@ -46,7 +45,7 @@ impl Stop {
         self.advance(Stage::Cut);
     }
 
-    /// Ready when no connection is left.
+    /// Ready when no connections are left.
     pub(super) fn poll_empty(&self, cx: &Context<'_>) -> Poll<()> {
         if self.0.live.borrow().is_empty() {
             return Poll::Ready(());
@@ -63,18 +62,18 @@ impl Stop {
     }
 }
 
-/// The registration of a connection or stream.
+/// A connection's or stream's registration.
 #[derive(Debug)]
 pub(super) struct Ticket {
     shared: Rc<Shared>,
     id: u64,
-    /// The stage at which the waker was registered last.
+    /// The stage at which the waker was last registered.
     registered: Option<Stage>,
 }
 
 impl Ticket {
-    /// Returns the current stage, and wakes the task of `cx` when it changes. A ticket is polled by one task only, so
-    /// its waker is registered once per stage.
+    /// Returns the current stage, and wakes `cx`'s task when it changes. Only one task polls a
+    /// ticket, so the waker is registered once per stage.
     pub(super) fn stage(&mut self, cx: &Context<'_>) -> Stage {
         let stage = self.shared.stage.get();
         if self.registered != Some(stage) {

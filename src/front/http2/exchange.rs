@@ -1,4 +1,4 @@
-//! One request and its answer.
+//! One HTTP/2 request and its response.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -17,17 +17,16 @@ use crate::front::body::{Body, Chunk};
 use crate::front::clock::Sleep;
 use crate::front::deadline;
 
-/// A stream of a connection. Clones are the same stream.
+/// A handle to one stream of a connection. Clones refer to the same stream.
 #[derive(Clone)]
 pub(in crate::front) struct Exchange {
     wire: Rc<Wire>,
     id: u32,
 }
 
-/// The body of a request.
 pub(in crate::front) struct RequestBody {
     exchange: Exchange,
-    /// What was taken from the stream already.
+    /// Data already taken from the stream.
     first: Bytes,
 }
 
@@ -36,18 +35,19 @@ impl Exchange {
         Exchange { wire: Rc::clone(wire), id }
     }
 
-    /// The whole body of the request, if it has arrived.
+    /// Takes the whole request body, if it has arrived.
     pub(in crate::front) fn take_whole(&self) -> Option<Bytes> {
         self.wire.with(|connection| connection.take_whole(self.id))
     }
 
-    /// The body of the request, after `first`.
+    /// The request body, starting with `first`.
     pub(in crate::front) fn body(&self, first: Bytes) -> RequestBody {
         RequestBody { exchange: self.clone(), first }
     }
 
-    /// Waits for `work`, but not longer than the call may take; `None` if the client resets the request first. `work` is
-    /// pinned by the caller, because a future that is passed on by value is copied, and held twice.
+    /// Waits for `work` until the call's deadline. Returns `None` if the client resets the stream
+    /// first. The caller pins `work`, because passing a future by value would copy it and store it
+    /// twice.
     pub(in crate::front) async fn wait<T>(
         &self,
         due: &mut Option<Sleep>,
@@ -65,12 +65,12 @@ impl Exchange {
         .await
     }
 
-    /// Sends an answer that is complete.
+    /// Sends a response that is already complete.
     pub(in crate::front) fn answer(&self, head: &Rc<Head>, chunk: Option<Chunk>, end: End) {
         self.wire.write(|connection| connection.answer(self.id, head, chunk, end));
     }
 
-    /// Sends an answer of any kind, as fast as the client receives it.
+    /// Sends a response with any kind of body, at the client's pace.
     pub(in crate::front) async fn send(&self, head: &Rc<Head>, mut body: Body) {
         if let Body::Nothing = body {
             return self.answer(head, None, End::Last);
@@ -109,7 +109,7 @@ impl Exchange {
         }
     }
 
-    /// Answers a request that is no gRPC call.
+    /// Serves a non-gRPC request.
     pub(in crate::front) async fn respond(
         self,
         head: Rc<Head>,
@@ -131,13 +131,14 @@ impl Exchange {
     }
 }
 
-/// Adds the fields of `headers`.
+/// Appends `headers` to `head`.
 pub(in crate::front) fn fields(mut head: Head, headers: &HeaderMap) -> Head {
     headers.iter().for_each(|(name, value)| head.add(name.as_str().as_bytes(), value.as_bytes()));
     head
 }
 
-/// A request as the pages and the JSON gateway need it; `None` if it has characters that HTTP does not allow.
+/// Builds an `http::Request` for the endpoints and the JSON gateway. Returns `None` if it contains
+/// characters that HTTP forbids.
 fn request(head: &Head, body: RequestBody) -> Option<Request<RequestBody>> {
     let mut request = Request::new(body);
     *request.version_mut() = Version::HTTP_2;
@@ -147,7 +148,7 @@ fn request(head: &Head, body: RequestBody) -> Option<Request<RequestBody>> {
         let name = match name {
             b":authority" => HeaderName::from_static("host"),
             [b':', ..] => continue,
-            // It would be the second host.
+            // `:authority` already provides the host.
             b"host" if head.get(":authority").is_some() => continue,
             name => HeaderName::from_bytes(name).ok()?,
         };

@@ -1,5 +1,5 @@
-//! Serves a connection that speaks HTTP/2: moves bytes between the socket and [`cored_http2`], and starts a task for each
-//! request. Answers that are ready together leave in one write.
+//! Serves an HTTP/2 connection: moves bytes between the socket and [`cored_http2`], and spawns a
+//! task per request. Responses that are ready together are sent in one write.
 
 mod exchange;
 mod streams;
@@ -26,13 +26,13 @@ use crate::api::status::{Code, Status};
 pub(super) use exchange::{Exchange, fields};
 pub(super) use streams::Streams;
 
-/// Bytes that a client may send on a stream before the server has read them.
+/// The flow-control window of a stream.
 const STREAM_BYTES_MAX: u32 = 256 << 10;
 
-/// Bytes that a client may send on a connection before the server has read them.
+/// The flow-control window of a connection.
 const CONNECTION_BYTES_MAX: u32 = 4 << 20;
 
-/// While this much output waits for the client, nothing more is read from it.
+/// Stop reading from a client while this much output is pending for it.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
 const TOO_MANY_STREAMS: Status = Status::fixed(
@@ -40,7 +40,7 @@ const TOO_MANY_STREAMS: Status = Status::fixed(
     "too many open streams: the server has no memory for more on this connection",
 );
 
-/// A connection, shared by its task and the tasks of its streams.
+/// A connection, shared by its own task and those of its streams.
 pub(super) struct Wire {
     connection: RefCell<Connection<Chunk>>,
     buffers: Rc<Buffers>,
@@ -61,7 +61,7 @@ impl Wire {
         Rc::new(Wire { connection, buffers: Rc::clone(buffers), sender })
     }
 
-    /// Runs `work`, and has the output sent that it adds.
+    /// Runs `work`, and wakes the connection's task if there is output to send.
     fn with<T>(&self, work: impl FnOnce(&mut Connection<Chunk>) -> T) -> T {
         let mut connection = self.connection.borrow_mut();
         let done = work(&mut connection);
@@ -73,7 +73,7 @@ impl Wire {
         done
     }
 
-    /// The same for work that adds some. An idle connection has no buffer for it.
+    /// Like [`Wire::with`], but first acquires an output buffer. Idle connections hold none.
     fn write(&self, work: impl FnOnce(&mut Connection<Chunk>)) {
         self.with(|connection| {
             if connection.output().capacity() == 0 {
@@ -108,26 +108,26 @@ pub(super) async fn serve<C: Calls>(
     poll_fn(|cx| driver.poll(cx, ticket)).await
 }
 
-/// The task of a connection.
+/// The state of a connection's task.
 struct Driver<'a, C> {
     front: &'a Rc<Front<C>>,
     origin: &'a Rc<Origin>,
     socket: &'a Socket<Front<C>>,
     wire: &'a Rc<Wire>,
-    /// The last head of a gRPC request, with what it says. Most clients send the same again.
+    /// The last gRPC request headers and their parsed form. Most clients send the same ones again.
     last: Option<(Rc<Head>, Asked)>,
     quiet: Option<Quiet>,
-    /// While much output waits for the client: how much, and since when the client has received nothing of it.
+    /// While output is backed up: its size, and a timer since the client last made progress.
     unread: Option<(usize, Held)>,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
     /// How many more it may open before they are counted again.
     spare_streams: usize,
-    /// Whether a stream was rejected for lack of memory. Only the first one is logged.
+    /// Whether a stream was rejected for lack of memory. Only the first rejection is logged.
     has_rejected: bool,
 }
 
-/// Ends all calls of the connection. Their tasks would wait for it for ever.
+/// Aborts the connection's calls, whose tasks would otherwise wait forever.
 impl<C> Drop for Driver<'_, C> {
     fn drop(&mut self) {
         let mut connection = self.wire.connection.borrow_mut();
@@ -137,7 +137,7 @@ impl<C> Drop for Driver<'_, C> {
     }
 }
 
-/// What came from the socket.
+/// The result of one socket read.
 #[derive(PartialEq)]
 enum Received {
     Nothing,
@@ -153,7 +153,7 @@ impl<C: Calls> Driver<'_, C> {
             Stage::Cut => return Poll::Ready(Err(Ended::Cut)),
         }
         self.socket.begin_turn();
-        let (mut has_answered, mut is_heard) = (false, false);
+        let (mut has_answered, mut has_received) = (false, false);
         loop {
             has_answered |= self.has_output();
             let is_sent = self.send(cx)?;
@@ -168,36 +168,37 @@ impl<C: Calls> Driver<'_, C> {
             if has_left && is_sent {
                 return Poll::Ready(Ok(()));
             }
-            self.note_unread(waiting_bytes);
+            self.track_backlog(waiting_bytes);
             if waiting_bytes < WAITING_BYTES_MAX {
                 match self.receive(cx)? {
                     Received::Nothing => {}
                     Received::Something => {
-                        is_heard = true;
+                        has_received = true;
                         continue;
                     }
                     Received::End => return Poll::Ready(Ok(())),
                 }
             }
-            // The only client often sends its next request within microseconds. Then a short blocking wait is cheaper than
-            // to park the executor.
+            // A lone client often sends its next request within microseconds, so a short blocking
+            // wait is cheaper than parking the executor.
             let is_alone = is_idle && self.front.incoming.is_single();
-            let waits = has_answered && is_sent && is_alone;
-            if !waits || !self.socket.linger(&self.front.config.linger) {
+            let should_linger = has_answered && is_sent && is_alone;
+            if !should_linger || !self.socket.linger(&self.front.config.linger) {
                 break;
             }
             has_answered = false;
         }
         if let Some(quiet) = &mut self.quiet {
-            quiet.poll(self.front, self.wire, is_heard, cx)?;
+            quiet.poll(self.front, self.wire, has_received, cx)?;
             self.send(cx)?;
         }
         self.wire.sender.set(Some(cx.waker().clone()));
         Poll::Pending
     }
 
-    /// A client that receives nothing of much output loses its connection after some minutes, as with a long answer.
-    fn note_unread(&mut self, waiting_bytes: usize) {
+    /// Tracks backed-up output. As with a large response, a client that stalls for minutes is
+    /// disconnected.
+    fn track_backlog(&mut self, waiting_bytes: usize) {
         if waiting_bytes < WAITING_BYTES_MAX {
             self.unread = None;
         } else if self.unread.as_ref().is_none_or(|(before, _)| waiting_bytes < *before) {
@@ -209,7 +210,7 @@ impl<C: Calls> Driver<'_, C> {
         !self.wire.connection.borrow_mut().output().is_empty()
     }
 
-    /// Sends the output. Returns whether all of it has left.
+    /// Flushes the output. Returns whether all of it was sent.
     fn send(&mut self, cx: &mut Context<'_>) -> Result<bool, Ended> {
         loop {
             if self.socket.poll_send(cx).map_err(Ended::Socket)?.is_pending() {
@@ -225,7 +226,7 @@ impl<C: Calls> Driver<'_, C> {
         }
     }
 
-    /// Reads from the socket once, and starts the requests that have arrived.
+    /// Reads from the socket once and starts any new requests.
     fn receive(&mut self, cx: &mut Context<'_>) -> Result<Received, Ended> {
         let mut inbox = self.front.inbox.borrow_mut();
         let read = self.socket.poll_read_with(cx, |bytes| {
@@ -260,13 +261,13 @@ impl<C: Calls> Driver<'_, C> {
         }
     }
 
-    /// Responds with an error. After `REFUSED_STREAM`, clients would retry silently.
+    /// Responds with an error rather than `REFUSED_STREAM`, which clients would silently retry.
     fn reject(&mut self, request: &Head, exchange: &Exchange) {
         if !std::mem::replace(&mut self.has_rejected, true) {
             tracing::warn!(
                 remote_addr = self.origin.client.map(|client| client.to_string()),
                 streams = self.wire.connection.borrow().open_streams(),
-                "rejecting requests of a connection: its open streams have used up its share of the memory"
+                "rejecting requests on a connection: its open streams have used up its share of memory"
             );
         }
         let response = match request.get("content-type").is_some_and(grpc::is_grpc) {
@@ -277,18 +278,19 @@ impl<C: Calls> Driver<'_, C> {
     }
 }
 
-/// Pings a client from which nothing came for some time.
+/// Pings an idle client.
 struct Quiet {
-    /// When the client is pinged; or lost, if it was pinged.
+    /// When to send a ping or, if one is outstanding, when it times out.
     due: Instant,
     is_asked: bool,
-    /// Wakes the connection's task at `ends`, which may be before `due`. `None` before the first poll.
+    /// Wakes the connection's task at `ends`, which may be before `due`. `None` before the first
+    /// poll.
     timer: Option<Sleep>,
     ends: Instant,
 }
 
 impl Quiet {
-    /// `None` if clients are never pinged.
+    /// Returns `None` if keepalive pings are disabled.
     fn new(limits: &Limits) -> Option<Quiet> {
         let due = Instant::now() + limits.keepalive_interval;
         let quiet = Quiet { due, is_asked: false, timer: None, ends: due };
@@ -299,12 +301,12 @@ impl Quiet {
         &mut self,
         front: &Front<C>,
         wire: &Wire,
-        is_heard: bool,
+        has_received: bool,
         cx: &mut Context<'_>,
     ) -> Result<(), Ended> {
         let Limits { keepalive_interval, keepalive_timeout, .. } = front.config.limits;
-        let now = if is_heard { front.received.get() } else { Instant::now() };
-        if is_heard {
+        let now = if has_received { front.received.get() } else { Instant::now() };
+        if has_received {
             self.is_asked = false;
             self.due = now + keepalive_interval;
         }

@@ -1,20 +1,21 @@
-//! Limits the open streams of all connections of the member together, because each needs memory, even if its client sends
-//! nothing. A connection may have more only while that leaves as many for all others.
+//! Limits the member's total number of open streams, since even an idle stream needs memory. A
+//! connection may open more only while it leaves at least as many for all others.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// A connection may always have so many: for a watch, a lease and two requests.
+/// Every connection may have this many: enough for a watch, a lease and two requests.
 const STREAMS_MIN: usize = 4;
 
-/// A core publishes its count when that has changed by so many, so that short calls write no memory that cores share.
+/// A core publishes its count only after it has changed by this much, so that short calls do not
+/// write to shared memory.
 const PUBLISH_STEP: usize = 256;
 
 /// One core's view of the open streams.
 pub(in crate::front) struct Streams {
     max: usize,
-    /// The sum of `published` of all cores.
+    /// The sum of `published` over all cores.
     total: Arc<AtomicUsize>,
     open: Cell<usize>,
     published: Cell<usize>,
@@ -25,7 +26,7 @@ impl Streams {
         Streams { max, total, open: Cell::new(0), published: Cell::new(0) }
     }
 
-    /// A connection has `now` open streams, and had `before`. Returns how many it may have.
+    /// Records that a connection went from `before` to `now` open streams. Returns its new limit.
     pub(super) fn change(&self, before: usize, now: usize) -> usize {
         let open = self.open.get() + now - before;
         self.open.set(open);

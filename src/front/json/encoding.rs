@@ -1,10 +1,11 @@
-//! How JSON shows bytes, such as keys and values: in base64, as etcd does, or as text with `?encoding=utf8`.
+//! How bytes fields such as keys and values appear in JSON: as base64 like in etcd, or as text with
+//! `?encoding=utf8`.
 
 use super::invalid;
 use crate::api::pages;
 use crate::api::status::Status;
 
-/// The encoding of bytes in a request and its answer.
+/// Applies to both the request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::front) enum Encoding {
     Base64,
@@ -12,10 +13,7 @@ pub(in crate::front) enum Encoding {
 }
 
 impl Encoding {
-    /// The encoding that the query of a URL asks for.
-    ///
-    /// # Errors
-    /// It is unknown.
+    /// Parses the `encoding` query parameter.
     pub(super) fn of(query: Option<&str>) -> Result<Encoding, Status> {
         match pages::values(query.unwrap_or_default(), "encoding").next().as_deref() {
             None | Some("base64") => Ok(Encoding::Base64),

@@ -1,4 +1,4 @@
-//! Writes a large response as JSON while it arrives in pieces. Fields keep the order in which they arrive.
+//! Converts a large response to JSON chunk by chunk. Fields stay in the order in which they arrive.
 
 use bytes::{Bytes, BytesMut};
 use cored_proto::shape::{Kind, Shape};
@@ -7,13 +7,14 @@ use prost::encoding::decode_varint;
 use super::encoding::Encoding;
 use super::write::{self, Failure, Object};
 
-/// The state of such a response; see [`LongResponse::pieces`](crate::api::LongResponse::pieces) for where a piece may end.
+/// The converter's state. [`LongResponse::pieces`](crate::api::LongResponse::pieces) defines the
+/// chunk boundaries.
 pub(in crate::front) struct LongJson {
     shape: &'static Shape,
     encoding: Encoding,
-    /// The messages that have begun and are incomplete, the outermost first, each with the offset of its end.
+    /// The incomplete messages, outermost first, each with its end offset.
     open: Vec<(Object, u64)>,
-    /// Bytes of all earlier pieces.
+    /// Total size of the chunks so far.
     offset: u64,
 }
 
@@ -22,10 +23,7 @@ impl LongJson {
         LongJson { shape, encoding, open: Vec::new(), offset: 0 }
     }
 
-    /// Returns the JSON of the next piece. `None` stands for the end of the response.
-    ///
-    /// # Errors
-    /// See [`Failure`].
+    /// Converts the next chunk. Pass `None` at the end of the response.
     pub(in crate::front) fn write(&mut self, piece: Option<&Bytes>) -> Result<Bytes, Failure> {
         let mut text = BytesMut::with_capacity(2 * piece.map_or(0, Bytes::len) + 256);
         if self.open.is_empty() {
@@ -48,7 +46,8 @@ impl LongJson {
         Ok(text.freeze())
     }
 
-    /// Writes the first field of `rest`, or only begins it if it is a message that continues in the next piece.
+    /// Writes the first field of `rest`, or just opens it if it is a message that continues in the
+    /// next chunk.
     fn field(&mut self, rest: &mut &[u8], text: &mut BytesMut) -> Result<(), Failure> {
         let (object, _) = self.open.last_mut().expect("the outermost message stays open");
         let mut content = *rest;

@@ -1,6 +1,6 @@
-//! The JSON gateway: `POST /v3/…` calls a method with a JSON request and returns a JSON response, or one line of
-//! JSON for each message of a stream. It behaves like etcd's gateway (grpc-gateway v2 with etcd's settings). Tables give
-//! the method of a path and the fields of a message.
+//! The JSON gateway. `POST /v3/…` calls a method with a JSON request and returns a JSON response,
+//! or one line of JSON per stream message. It behaves like etcd's gateway (grpc-gateway v2 with
+//! etcd's settings). Routes and message fields are table-driven.
 
 mod encoding;
 mod long;
@@ -41,11 +41,11 @@ use scan::{Found, Scanner};
 pub(super) use long::LongJson;
 pub(super) use routes::table;
 
-/// The JSON of a request may be this many times larger than the largest message. base64 adds a third; escapes and
-/// white space rarely double the size.
+/// A request's JSON may be this many times the maximum message size. base64 adds a third; escapes
+/// and whitespace rarely double it.
 const JSON_PER_MESSAGE: usize = 2;
 
-/// Answers a request whose path begins with `/v3/`; `path` is what follows.
+/// Serves a request for `/v3/<path>`.
 pub(super) async fn answer<C, B>(
     front: &Rc<Front<C>>,
     origin: &Origin,
@@ -77,7 +77,7 @@ where
     };
     let call = Call::begin(&front.config, index);
     let shape = |name| shape::find(name).expect("messages of the API have shapes");
-    let forms = Forms { input: shape(method.input), output: shape(method.output), encoding };
+    let forms = JsonSchema { input: shape(method.input), output: shape(method.output), encoding };
     let values = Values::new(body, front, origin);
     let caller = grpc::caller(&parts.headers, origin);
     match method.kind {
@@ -89,17 +89,17 @@ where
 /// The status for an unknown path.
 pub(super) const NOT_FOUND: Status = Status::fixed(Code::NotFound, "Not Found");
 
-/// Refuses a request of another site's page if the browser has shown the user's certificate with it. Without a
-/// certificate, such a page can do no more than its author.
+/// Rejects a cross-site request if the browser presented the user's certificate. Without a
+/// certificate, a website can do no more than its author could.
 fn refusal<C>(front: &Front<C>, origin: &Origin, request: &Parts) -> Option<Status> {
-    let text = "pages of other sites must not use the certificate of the browser";
+    let text = "cross-site requests must not use the browser's certificate";
     let is_refused = origin.has_certificate && front.config.access.is_foreign(request);
     is_refused.then_some(Status::fixed(Code::PermissionDenied, text))
 }
 
-/// The JSON of the messages of a call.
+/// How a call's messages map to JSON.
 #[derive(Clone, Copy)]
-struct Forms {
+struct JsonSchema {
     input: &'static Shape,
     output: &'static Shape,
     encoding: Encoding,
@@ -110,7 +110,7 @@ async fn unary<C, B>(
     mut call: Call,
     mut caller: Caller,
     mut values: Values<B>,
-    forms: Forms,
+    forms: JsonSchema,
     due: Option<Sleep>,
 ) -> Response<Body>
 where
@@ -134,15 +134,15 @@ where
         write::message(&answer, forms.output, forms.encoding, &mut json).map_err(unwritable)?;
         Ok::<_, Status>(Ok((json.freeze(), held)))
     };
-    let late = async {
+    let timeout = async {
         match due {
             Some(due) => due.await,
             None => pending().await,
         }
         Err(deadline::EXCEEDED)
     };
-    // `late` is polled first: as in etcd, a call whose timeout is over already does not begin.
-    match or(late, result).await {
+    // Poll the timeout first: as in etcd, a call whose deadline has already passed never starts.
+    match or(timeout, result).await {
         Ok(Ok((json, held))) => {
             call.ends(Code::Ok);
             call.message_sent();
@@ -165,7 +165,7 @@ async fn streaming<C, B>(
     call: Call,
     caller: Caller,
     values: Values<B>,
-    forms: Forms,
+    forms: JsonSchema,
     due: Option<Sleep>,
 ) -> Response<Body>
 where
@@ -180,7 +180,8 @@ where
     let lines = Box::new(Lines(forms));
     let (handler, pump) = (Box::pin(handler), Box::pin(pump));
     let mut relay = Relay::new(call, handler, pump, answers, lines, &front.stop, due);
-    // The status line is sent after the first message, because a stream that fails before it has an HTTP error status.
+    // Delay the status line until the first message, so that a stream that fails before then gets
+    // an HTTP error status.
     match poll_fn(|cx| relay.poll_first(cx)).await {
         First::Message => succeeded(Body::Stream(Box::new(relay))),
         First::Nothing => Response::new(Body::Nothing),
@@ -194,9 +195,9 @@ where
     }
 }
 
-/// Passes the client's messages to the handler. Invalid JSON ends the stream with an error. The handler of a call with one
-/// request gets only that one.
-async fn pump<B>(mut values: Values<B>, forms: Forms, kind: Kind, sender: Responses)
+/// Forwards the client's messages to the handler. Invalid JSON fails the stream. A server-streaming
+/// handler gets only the first message.
+async fn pump<B>(mut values: Values<B>, forms: JsonSchema, kind: Kind, sender: Responses)
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
@@ -223,7 +224,7 @@ where
     }
 }
 
-fn encoded(value: &[u8], forms: Forms, bytes_max: usize) -> Result<Bytes, Status> {
+fn encoded(value: &[u8], forms: JsonSchema, bytes_max: usize) -> Result<Bytes, Status> {
     let message = read::message(value, forms.input, forms.encoding).map_err(invalid)?;
     let len = message.len();
     if len > bytes_max {
@@ -241,14 +242,14 @@ pub(super) fn too_large(len: usize, bytes_max: usize) -> Status {
     Status { code: Code::ResourceExhausted, message: text.into() }
 }
 
-/// The status of a call whose answer cannot be decoded.
+/// The status of a call whose response cannot be decoded.
 pub(super) const MALFORMED: Status =
     Status::fixed(Code::Internal, "failed to marshal the response");
 
-/// The call itself has succeeded.
+/// The call itself succeeded.
 const NOT_UTF8: Status = Status::fixed(
     Code::FailedPrecondition,
-    "the request was carried out, but its answer has bytes that are not UTF-8: use encoding=base64",
+    "the request was executed, but its response has bytes that are not UTF-8: use encoding=base64",
 );
 
 fn unwritable(failure: write::Failure) -> Status {
@@ -261,7 +262,7 @@ fn unwritable(failure: write::Failure) -> Status {
 /// Splits a request body into its JSON values.
 struct Values<B> {
     body: B,
-    /// Received bytes that were not returned yet. The scanner has seen the first `scanned` of them.
+    /// Received bytes not yet returned. The scanner has seen the first `scanned` of them.
     have: BytesMut,
     scanned: usize,
     scanner: Scanner,
@@ -284,7 +285,7 @@ where
         }
     }
 
-    /// The next value, without the white space around it; `None` after the last.
+    /// Returns the next value without surrounding whitespace, or `None` at the end.
     async fn next(&mut self) -> Result<Option<BytesMut>, Status> {
         loop {
             if let Some(value) = self.scan()? {
@@ -319,7 +320,7 @@ where
             }
         }
         if self.scanner.is_between() {
-            // Drop white space between values.
+            // Drop whitespace between values.
             self.cut(self.scanned);
         }
         Ok(None)
@@ -336,7 +337,8 @@ where
         value
     }
 
-    /// Reads the rest of the body and drops it. Without that, hyper would close the connection after the answer.
+    /// Discards the rest of the body. Otherwise hyper would close the connection after the
+    /// response.
     async fn skip_rest(&mut self) {
         self.have = BytesMut::new();
         self.held.release();
@@ -350,14 +352,14 @@ where
 }
 
 /// Writes each message of a stream as one line of JSON.
-struct Lines(Forms);
+struct Lines(JsonSchema);
 
 impl Writing for Lines {
     fn message(&self, message: Bytes, out: &mut BytesMut) {
-        let begun = out.len();
+        let start = out.len();
         out.extend_from_slice(b"{\"result\":");
         if let Err(failure) = write::message(&message, self.0.output, self.0.encoding, out) {
-            out.truncate(begun);
+            out.truncate(start);
             return error_line(&unwritable(failure), out);
         }
         out.extend_from_slice(b"}\n");
@@ -403,7 +405,7 @@ fn succeeded(body: Body) -> Response<Body> {
     response
 }
 
-/// The answer of a call that failed before it had an answer.
+/// The error response for a call that failed before producing a message.
 pub(super) fn failed(status: &Status) -> Response<Body> {
     let mut out = BytesMut::with_capacity(status.text().len() + 64);
     error_object(status, &mut out);
@@ -417,7 +419,7 @@ pub(super) fn failed(status: &Status) -> Response<Body> {
     response
 }
 
-/// The HTTP status that grpc-gateway gives a gRPC code.
+/// Maps a gRPC code to an HTTP status, as grpc-gateway does.
 fn http_status(code: Code) -> StatusCode {
     let status = match code {
         Code::Ok => 200,

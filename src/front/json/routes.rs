@@ -1,8 +1,8 @@
-//! The paths of the gateway and their methods: the HTTP bindings of etcd's API. All are POST.
+//! The gateway's routes, from the HTTP bindings of etcd's API. All use POST.
 
 use std::collections::HashMap;
 
-/// Path below `/v3/`, and the method as service and name.
+/// `(path below /v3/, service, method)`.
 pub(super) const ROUTES: [(&str, &str, &str); 51] = [
     ("kv/range", KV, "Range"),
     ("kv/put", KV, "Put"),
@@ -65,7 +65,7 @@ const AUTH: &str = "etcdserverpb.Auth";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
-/// Path below `/v3/` to index into [`METHODS`](cored_proto::METHODS).
+/// Maps each path to its index in [`METHODS`](cored_proto::METHODS).
 pub(in crate::front) fn table() -> HashMap<&'static str, usize> {
     let index = |service: &str, name: &str| {
         cored_proto::index(service, name).expect("the table names methods of the API")

@@ -1,4 +1,4 @@
-//! Requests and responses of the gateway, compared with those of etcd 3.7.3.
+//! Checks the gateway's JSON against that of etcd 3.7.3.
 
 use bytes::BytesMut;
 use cored_proto::shape::{self, Field, Kind, Shape};
@@ -14,7 +14,7 @@ fn shape_of(name: &str) -> &'static Shape {
     shape::find(&format!("etcdserverpb.{name}")).expect("a message of the API")
 }
 
-/// The first value of a text, or the scanner's error.
+/// Returns the first JSON value in `text`, or the scanner's error.
 fn first_value(text: &[u8]) -> Result<&[u8], String> {
     let mut scanner = Scanner::default();
     for (at, &byte) in text.iter().enumerate() {
@@ -106,7 +106,7 @@ fn requests_are_read_as_etcd_reads_them() {
 }
 
 #[test]
-fn wrong_requests_are_refused_in_etcds_words() {
+fn invalid_requests_get_etcds_error_messages() {
     for (name, text, expected) in [
         ("PutRequest", "{", "unexpected EOF"),
         ("PutRequest", "x", "invalid character 'x' looking for beginning of value"),
@@ -211,11 +211,11 @@ fn wrong_requests_are_refused_in_etcds_words() {
 }
 
 #[test]
-fn text_that_is_not_utf8_or_too_deep_is_refused() {
+fn invalid_utf8_and_excessive_nesting_are_rejected() {
     let name = b"{\"name\":\"\xff\"}";
     let (value, shape) = (first_value(name).expect("a value"), shape_of("AuthUserAddRequest"));
     let error = read::message(value, shape, Encoding::Base64);
-    assert!(error.expect_err("refused").contains("invalid UTF-8"));
+    assert!(error.expect_err("rejected").contains("invalid UTF-8"));
     let nested = |depth: usize| {
         let open = "{\"success\":[{\"request_txn\":".repeat(depth);
         format!("{open}{{}}{}", "}]}".repeat(depth))
@@ -261,7 +261,7 @@ fn responses_are_written_as_etcd_writes_them() {
 }
 
 #[test]
-fn fields_in_any_order_and_bytes_that_are_no_message() {
+fn fields_may_be_in_any_order_and_malformed_messages_fail() {
     // count, then a key-value, then more, then another key-value; and an unknown field.
     let bytes = b"\x20\x02\x12\x03\x0a\x01a\x18\x01\x12\x03\x0a\x01b\xa0\x06\x01";
     let expected = r#"{"kvs":[{"key":"YQ=="},{"key":"Yg=="}],"more":true,"count":"2"}"#;
@@ -274,7 +274,7 @@ fn fields_in_any_order_and_bytes_that_are_no_message() {
 }
 
 #[test]
-fn bytes_are_text_if_the_client_wants_it() {
+fn utf8_encoding_maps_bytes_to_text() {
     for (name, text, base64) in [
         (
             "PutRequest",
@@ -304,7 +304,7 @@ fn bytes_are_text_if_the_client_wants_it() {
     assert_eq!(written, Err(write::Failure::NotUtf8));
 }
 
-/// A random message of a shape in canonical JSON: fields in order, no zeros.
+/// Appends a random message in canonical JSON: fields in order, zero values omitted.
 fn random_message(shape: &'static Shape, random: &mut Random, depth: usize, out: &mut String) {
     out.push('{');
     let mut seen_oneofs = 0_u32;
@@ -341,7 +341,8 @@ fn random_message(shape: &'static Shape, random: &mut Random, depth: usize, out:
     out.push('}');
 }
 
-/// Appends a random value. Returns false if the field must be left out: outside of lists and oneofs zero means absent.
+/// Appends a random value. Returns false if the field must be omitted: outside lists and oneofs,
+/// zero means absent.
 fn random_value(
     field: &'static Field,
     random: &mut Random,
@@ -384,7 +385,7 @@ fn random_value(
 }
 
 #[test]
-fn json_survives_the_way_through_protobuf() {
+fn json_round_trips_through_protobuf() {
     for seed in 0..400 {
         let mut random = Random::new(seed);
         for name in ["TxnRequest", "TxnResponse", "WatchRequest", "WatchResponse", "StatusResponse"]
@@ -394,7 +395,7 @@ fn json_survives_the_way_through_protobuf() {
             let bytes = decode(name, &text).unwrap_or_else(|error| panic!("{text}: {error}"));
             assert_eq!(json(&bytes, shape_of(name)), text, "seed {seed}");
             if name == "TxnRequest" {
-                // The same bytes, decoded and encoded by prost, give the same JSON.
+                // A round trip through prost yields the same JSON.
                 let decoded = cored_proto::etcdserverpb::TxnRequest::decode(&bytes[..]);
                 let again = decoded.expect("an encoded message").encode_to_vec();
                 assert_eq!(json(&again, shape_of(name)), text, "seed {seed}");
@@ -404,7 +405,7 @@ fn json_survives_the_way_through_protobuf() {
 }
 
 #[test]
-fn damaged_json_is_refused_or_read_but_never_more() {
+fn corrupt_json_never_causes_a_panic() {
     let text = r#"{"compare":[{"key":"YQ==","target":"VALUE","value":"Yg=="}],"success":[
         {"request_put":{"key":"YWJj","value":"\u0041QI=","lease":"-12"}},{"x":[true,null,1.5e3]}]}"#;
     assert!(decode("TxnRequest", text).is_ok());
@@ -428,12 +429,12 @@ fn damaged_json_is_refused_or_read_but_never_more() {
 }
 
 #[test]
-fn every_route_names_a_method_and_no_path_stands_twice() {
+fn every_route_has_a_method_and_a_unique_path() {
     assert_eq!(table().len(), ROUTES.len());
 }
 
 #[test]
-fn a_range_whose_rows_come_in_pieces_is_the_same_text() {
+fn a_chunked_range_yields_the_same_json() {
     use cored_proto::etcdserverpb as pb;
     use cored_proto::mvccpb::KeyValue;
     let shape = shape_of("RangeResponse");
@@ -450,16 +451,16 @@ fn a_range_whose_rows_come_in_pieces_is_the_same_text() {
         for piece in std::iter::once(&head).chain(&pieces) {
             piece.encode(&mut whole).expect("a Vec grows");
             let piece = piece.encode_to_vec().into();
-            text.extend(writer.write(Some(&piece)).expect("sound"));
+            text.extend(writer.write(Some(&piece)).expect("valid"));
         }
-        text.extend(writer.write(None).expect("sound"));
+        text.extend(writer.write(None).expect("valid"));
         let read = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).expect("JSON");
         assert_eq!(read(&text), read(json(&whole, shape).as_bytes()));
     }
 }
 
 #[test]
-fn pieces_may_end_inside_embedded_messages() {
+fn chunks_may_end_inside_embedded_messages() {
     use cored_proto::etcdserverpb as pb;
     use cored_proto::mvccpb::KeyValue;
     use pb::response_op::Response;
@@ -475,16 +476,16 @@ fn pieces_may_end_inside_embedded_messages() {
     let empty = Response::ResponseRange(pb::RangeResponse::default());
     let whole = txn(vec![Response::ResponseRange(range), Response::ResponseTxn(nested), empty]);
     let (whole, row) = (whole.encode_to_vec(), kv.encode_to_vec());
-    // Before the tag and length of each row, and after it.
+    // Split before each row's tag and length, and after the row.
     let rows = (0..whole.len()).filter(|&at| whole[at..].starts_with(&row));
     let ends = rows.flat_map(|at| [at - 2, at + row.len()]).chain([whole.len()]);
     let shape = shape_of("TxnResponse");
     let mut writer = super::LongJson::new(shape, Encoding::Base64);
     let (mut text, mut start) = (Vec::new(), 0);
     for end in ends {
-        text.extend(writer.write(Some(&whole[start..end].to_vec().into())).expect("sound"));
+        text.extend(writer.write(Some(&whole[start..end].to_vec().into())).expect("valid"));
         start = end;
     }
-    text.extend(writer.write(None).expect("sound"));
+    text.extend(writer.write(None).expect("valid"));
     assert_eq!(String::from_utf8(text).expect("text"), json(&whole, shape));
 }

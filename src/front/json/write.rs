@@ -1,5 +1,6 @@
-//! Protobuf to JSON: reads an encoded message by its shape and writes JSON as etcd's gateway does: field names as
-//! declared, zeros left out, 64-bit numbers as strings, bytes in base64 or as text, enums by name, no white space.
+//! Converts protobuf to JSON, guided by the message's shape. The output matches etcd's gateway:
+//! field names as declared, zero values omitted, 64-bit integers as strings, bytes as base64 or
+//! text, enums by name, and no whitespace.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,26 +11,23 @@ use prost::encoding::decode_varint;
 use super::encoding::Encoding;
 use Failure::Malformed;
 
-/// Why a message cannot be written.
+/// Why a message cannot be converted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::front) enum Failure {
     /// The bytes are not a message of this shape.
     Malformed,
-    /// The client wants text, but a value is none.
+    /// The client asked for text, but a value is not UTF-8.
     NotUtf8,
 }
 
-/// The encoded value of a field.
+/// A field's value as it appears on the wire.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wire<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// Appends an encoded message as JSON.
-///
-/// # Errors
-/// See [`Failure`]. `out` has an incomplete text then.
+/// Appends an encoded message as JSON. On failure, `out` holds partial output.
 pub(super) fn message(
     mut bytes: &[u8],
     shape: &'static Shape,
@@ -44,7 +42,7 @@ pub(super) fn message(
     values.sort_by_key(|value| value.0);
     let mut object = Object::begin(shape, out);
     for same in values.chunk_by(|a, b| a.0 == b.0) {
-        // If a field that is no list occurs twice, the last value counts.
+        // For a duplicated non-repeated field, the last value wins.
         let first = if shape.fields[same[0].0].repeated { 0 } else { same.len() - 1 };
         for &(at, value) in &same[first..] {
             object.write(at, value, encoding, out)?;
@@ -54,10 +52,10 @@ pub(super) fn message(
     Ok(())
 }
 
-/// A JSON object that is being written. The items of a list must be written consecutively.
+/// A JSON object under construction. A list's items must be written consecutively.
 pub(super) struct Object {
     pub(super) shape: &'static Shape,
-    /// The index of the field that was written last.
+    /// Index of the last field written.
     last: Option<usize>,
 }
 
@@ -67,7 +65,7 @@ impl Object {
         Object { shape, last: None }
     }
 
-    /// Appends a value of the field with index `at`, unless it is a default.
+    /// Appends a value of field `at`, unless it is the default.
     pub(super) fn write(
         &mut self,
         at: usize,
@@ -78,7 +76,7 @@ impl Object {
         let field = &self.shape.fields[at];
         let scalar = !matches!(field.kind, Kind::Message(_) | Kind::String | Kind::Bytes);
         match value {
-            // Lists of numbers are packed.
+            // Repeated scalars are packed.
             Wire::Bytes(mut packed) if field.repeated && scalar => {
                 while !packed.is_empty() {
                     let number = decode_varint(&mut packed).map_err(|_| Malformed)?;
@@ -94,7 +92,7 @@ impl Object {
         Ok(())
     }
 
-    /// Appends what precedes a value of the field with index `at`: its name, or the comma between two items.
+    /// Appends what precedes a value of field `at`: its name, or a comma between list items.
     pub(super) fn begin_value(&mut self, at: usize, out: &mut BytesMut) {
         let field = &self.shape.fields[at];
         if field.repeated && self.last == Some(at) {
@@ -121,7 +119,8 @@ impl Object {
     }
 }
 
-/// Consumes one field of `bytes`. Returns its index in the shape, and its value; `None` if it is unknown.
+/// Consumes one field. Returns its index in the shape and its value, or `None` for an unknown
+/// field.
 pub(super) fn next_value<'a>(
     bytes: &mut &'a [u8],
     shape: &'static Shape,
@@ -143,7 +142,7 @@ pub(super) fn next_value<'a>(
     Ok(place(shape, key).map(|at| (at, wire)))
 }
 
-/// The index in the shape of the field with this protobuf key.
+/// Maps a protobuf field key to its index in the shape.
 pub(super) fn place(shape: &Shape, key: u64) -> Option<usize> {
     shape.fields.binary_search_by_key(&(key >> 3), |field| u64::from(field.number)).ok()
 }
@@ -228,5 +227,5 @@ pub(super) fn string(text: &str, out: &mut BytesMut) {
 }
 
 pub(super) fn display(text: std::fmt::Arguments<'_>, out: &mut BytesMut) {
-    std::fmt::Write::write_fmt(out, text).expect("a buffer takes everything");
+    std::fmt::Write::write_fmt(out, text).expect("a BytesMut grows");
 }

@@ -1,4 +1,4 @@
-//! gRPC frames whose bytes arrive in arbitrary pieces.
+//! gRPC frames that arrive in arbitrary chunks.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -15,7 +15,7 @@ use crate::front::body::Chunk;
 use crate::front::budget::Budget;
 use crate::front::grpc::{Messages, is_grpc};
 
-/// A request body that arrives in the given pieces.
+/// A request body that arrives in the given chunks.
 struct Pieces(VecDeque<Bytes>);
 
 impl Body for Pieces {
@@ -49,7 +49,7 @@ fn frames(messages: &[&[u8]]) -> Vec<u8> {
 }
 
 #[test]
-fn messages_are_the_same_wherever_the_body_is_cut() {
+fn messages_are_the_same_wherever_the_body_is_split() {
     let messages: [&[u8]; 4] = [b"one", b"", b"and three", &[9; 300]];
     let bytes = frames(&messages);
     let budget = Budget::new(10_000, Duration::MAX);
@@ -65,7 +65,7 @@ fn messages_are_the_same_wherever_the_body_is_cut() {
 }
 
 #[test]
-fn a_body_that_ends_early_is_an_unexpected_end() {
+fn a_truncated_body_is_an_unexpected_eof() {
     let bytes = frames(&[b"whole", b"cut off"]);
     let budget = Budget::new(10_000, Duration::MAX);
     for end in 11..bytes.len() {
@@ -77,12 +77,12 @@ fn a_body_that_ends_early_is_an_unexpected_end() {
 }
 
 #[test]
-fn sizes_and_flags_are_refused_in_grpcs_words() {
+fn invalid_sizes_and_flags_get_grpc_gos_errors() {
     let budget = Budget::new(10_000, Duration::MAX);
     let refusal = |bytes: &[u8]| {
         let (read, status) = read(&[bytes], &budget);
         assert!(read.is_empty());
-        let status = status.expect("refused");
+        let status = status.expect("rejected");
         (status.code as u8, status.message.into_owned())
     };
     let too_large = "grpc: received message larger than max (4294967295 vs. 1000)";
@@ -92,23 +92,23 @@ fn sizes_and_flags_are_refused_in_grpcs_words() {
     assert_eq!(refusal(b"\x01\0\0\0\x01x"), (13, compressed.into()));
     let unknown = "grpc: received unexpected payload format 2";
     assert_eq!(refusal(b"\x02\0\0\0\x01x"), (13, unknown.into()));
-    assert_eq!(read(&[&frames(&[&[0; 1000]])], &budget).0.len(), 1, "the bound itself passes");
+    assert_eq!(read(&[&frames(&[&[0; 1000]])], &budget).0.len(), 1, "the limit is inclusive");
 }
 
 #[test]
-fn parts_of_requests_are_held_within_a_budget() {
+fn partial_requests_are_limited_by_the_budget() {
     let budget = Budget::new(100, Duration::MAX);
     let bytes = frames(&[&[0; 200]]);
     let (read, status) = read(&[&bytes[..80], &bytes[80..160], &bytes[160..]], &budget);
     assert!(read.is_empty());
-    assert_eq!(status.expect("refused").message, "etcdserver: too many requests");
+    assert_eq!(status.expect("rejected").message, "etcdserver: too many requests");
     assert_eq!(budget.used(), 0);
-    // A message that arrives in one piece needs no budget.
+    // A message that arrives in one chunk needs no budget.
     assert_eq!(self::read(&[&bytes], &budget).0.len(), 1);
 }
 
 #[test]
-fn a_connection_with_many_parts_of_requests_leaves_half_of_the_budget_to_others() {
+fn one_connection_leaves_half_of_the_budget_to_others() {
     let budget = Budget::new(1000, Duration::MAX);
     let mut parts: Vec<_> = (0..100).map(|_| budget.of(1).share()).collect();
     let held = parts.iter_mut().filter_map(|part| part.add(20).ok()).count();
@@ -120,19 +120,19 @@ fn a_connection_with_many_parts_of_requests_leaves_half_of_the_budget_to_others(
 }
 
 #[test]
-fn a_request_that_arrives_in_drops_loses_its_share_first() {
+fn a_trickling_request_is_evicted_first() {
     let budget = Budget::new(100_000, Duration::ZERO);
     let [mut slow, mut other, mut new] = [1, 2, 3].map(|connection| budget.of(connection).share());
     slow.add(40_000).expect("free");
     other.add(40_000).expect("free");
     slow.add(1).expect("free");
-    new.add(30_000).expect("that of the slow one is free now");
+    new.add(30_000).expect("the slow share is evicted");
     assert!(slow.add(1).is_err());
     assert!(other.add(1).is_ok());
 }
 
 #[test]
-fn content_types_of_grpc_are_told_from_others() {
+fn grpc_content_types_are_recognized() {
     let grpc = ["application/grpc", "application/grpc+proto", "application/grpc;x=y"];
     assert!(grpc.iter().all(|text| is_grpc(text.as_bytes())));
     let other = ["application/grpc-web", "application/json", "", "application/grp"];

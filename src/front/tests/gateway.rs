@@ -7,7 +7,7 @@ use super::test_server::{TestServer, client};
 const JSON: &str = "content-type: application/json";
 
 #[test]
-fn a_json_call_is_answered_in_json() {
+fn a_json_call_returns_json() {
     let server = TestServer::open();
     // The service echoes the request's bytes, which are then decoded as a response.
     let (status, head, body) = server.http1("POST", "/v3/lease/leases", r#"{"anything":["else"]}"#);
@@ -21,7 +21,7 @@ fn a_json_call_is_answered_in_json() {
 }
 
 #[test]
-fn metadata_have_a_prefix_except_authorization() {
+fn metadata_needs_a_prefix_except_for_authorization() {
     let server = TestServer::open();
     for (headers, caller) in [
         (
@@ -76,7 +76,7 @@ fn errors_have_etcds_statuses_and_bodies() {
 }
 
 #[test]
-fn a_call_ends_after_its_timeout() {
+fn a_call_fails_after_its_timeout() {
     let server = TestServer::open();
     let ask = |timeout: &str, path: &str| {
         let header = format!("Grpc-Timeout: {timeout}\r\n");
@@ -85,8 +85,8 @@ fn a_call_ends_after_its_timeout() {
     };
     let error = r#"{"code":4,"message":"context deadline exceeded"}"#;
     assert_eq!(ask("-1S", "/v3/kv/put"), (504, error.into()));
-    assert_eq!(server.count_heard("Put"), 0, "it was over before the call began");
-    // The service never answers this call.
+    assert_eq!(server.count_heard("Put"), 0, "the deadline expired before the call started");
+    // The service never responds to this call.
     assert_eq!(ask("1m", "/v3/kv/compaction"), (504, error.into()));
     assert_eq!(server.count_heard("dropped"), 1);
     let malformed = r#"{"code":3,"message":"invalid grpc-timeout: x"}"#;
@@ -98,14 +98,14 @@ fn a_call_ends_after_its_timeout() {
     let head = "POST /v3/watch HTTP/1.1\r\nHost: x\r\nGrpc-Timeout: 1m\r\n\
                 Transfer-Encoding: chunked\r\n\r\n";
     stream.write_all(head.as_bytes()).expect("sent");
-    let mut lines = BufReader::new(stream).lines().map(|line| line.expect("an answer"));
+    let mut lines = BufReader::new(stream).lines().map(|line| line.expect("a response"));
     assert_eq!(lines.next().as_deref(), Some("HTTP/1.1 504 Gateway Timeout"));
     let body = lines.find(|line| line.starts_with('{'));
     assert_eq!(body, Some(format!("{{\"error\":{error}}}")));
 }
 
 #[test]
-fn an_error_repeats_only_the_beginning_of_a_long_value() {
+fn an_error_truncates_a_large_echoed_value() {
     let server = TestServer::open();
     let long = "x".repeat(1 << 20);
     for (path, field) in [("/v3/kv/put", "lease"), ("/v3/lease/keepalive", "ID")] {
@@ -136,7 +136,7 @@ fn keys_and_values_are_text_on_request() {
 }
 
 #[test]
-fn a_message_beyond_the_limit_is_refused() {
+fn an_oversized_message_is_rejected() {
     let server = TestServer::open();
     let value = "QUFB".repeat((2 << 20) / 3 + 1);
     let (status, _, body) =
@@ -146,7 +146,7 @@ fn a_message_beyond_the_limit_is_refused() {
 }
 
 #[test]
-fn a_stream_of_json_goes_both_ways_line_by_line() {
+fn a_json_stream_is_bidirectional_and_line_delimited() {
     let server = TestServer::open();
     let mut stream = server.connect();
     stream
@@ -156,16 +156,17 @@ fn a_stream_of_json_goes_both_ways_line_by_line() {
         )
         .expect("sent");
     let mut answer = String::new();
-    // Without an ID: the echoed bytes are decoded as a response, whose field 1 is a header and no number.
+    // Send no ID: the echoed bytes are decoded as a response, whose field 1 is a header, not a
+    // number.
     for piece in [&b"{}"[..], b" {\"x\":", b"1}\n{}"] {
         stream.write_all(format!("{:x}\r\n", piece.len()).as_bytes()).expect("sent");
         stream.write_all(piece).expect("sent");
         stream.write_all(b"\r\n").expect("sent");
         if answer.is_empty() {
-            // The first answer arrives before the request has ended.
+            // The first response arrives while the request is still open.
             let mut buffer = [0; 4096];
             while !answer.contains("{\"result\":{}}\n") {
-                let count = stream.read(&mut buffer).expect("an answer");
+                let count = stream.read(&mut buffer).expect("a response");
                 assert!(count > 0, "closed too early: {answer}");
                 answer.push_str(std::str::from_utf8(&buffer[..count]).expect("text"));
             }
@@ -185,7 +186,7 @@ fn json_is_served_over_http2_too() {
         let request = http::Request::post("http://x/v3/lease/leases").body(()).expect("a request");
         let (response, mut sender) = client.send_request(request, false).expect("sent");
         sender.send_data("{}".into(), true).expect("open");
-        super::test_server::answer(response).await.expect("an answer")
+        super::test_server::answer(response).await.expect("a response")
     });
     assert_eq!((answer.status, &answer.body[..]), (200, &b"{}"[..]));
 }
@@ -193,7 +194,8 @@ fn json_is_served_over_http2_too() {
 #[test]
 fn each_message_of_a_stream_has_its_own_chunk() {
     let server = TestServer::open();
-    // The service echoes these requests, which are then decoded as responses. The last one is an error.
+    // The service echoes these requests, which are then decoded as responses. The last one is an
+    // error.
     let body = format!("{}{{", "{}".repeat(100));
     let response = server.raw(
         format!(

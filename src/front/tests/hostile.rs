@@ -1,4 +1,5 @@
-//! Invalid bytes, incomplete requests and floods: the sender gets an error, other clients notice nothing.
+//! Invalid bytes, incomplete requests and floods. The sender gets an error, and other clients are
+//! unaffected.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,18 +12,18 @@ use super::{ECHOED, PUT};
 use crate::front::Limits;
 use crate::tls::tests::connect_from;
 
-/// Checks that the server still answers a well-behaved client.
+/// Checks that the server still serves a well-behaved client.
 fn still_serves(server: &TestServer) {
     let answer = client(server, async |client| call(&client, request(PUT), &[ECHOED]).await);
-    assert_eq!(answer.expect("an answer").body, ECHOED);
+    assert_eq!(answer.expect("a response").body, ECHOED);
 }
 
 #[test]
-fn wrong_paths_methods_and_types_get_grpcs_answers() {
+fn invalid_paths_methods_and_content_types_get_grpc_gos_errors() {
     let server = TestServer::open();
     client(&server, async |client| {
         let end = async |request| {
-            let answer = call(&client, request, &[ECHOED]).await.expect("an answer");
+            let answer = call(&client, request, &[ECHOED]).await.expect("a response");
             let (code, text) = answer.end();
             (answer.status, code, text)
         };
@@ -54,18 +55,18 @@ fn wrong_paths_methods_and_types_get_grpcs_answers() {
             end(request(PUT).header("grpc-encoding", "snappy")).await,
             expected(200, "12", "grpc: Decompressor is not installed for grpc-encoding \"snappy\"")
         );
-        let empty = call(&client, request(PUT), &[]).await.expect("an answer");
+        let empty = call(&client, request(PUT), &[]).await.expect("a response");
         assert_eq!(empty.end(), ("2".into(), "EOF".into()));
-        let cut = call(&client, request(PUT), &[b"\0\0\0\0\x05ab"]).await.expect("an answer");
+        let cut = call(&client, request(PUT), &[b"\0\0\0\0\x05ab"]).await.expect("a response");
         assert_eq!(cut.end(), ("2".into(), "unexpected EOF".into()));
-        let large = call(&client, request(PUT), &[b"\0\x7f\0\0\0"]).await.expect("an answer");
+        let large = call(&client, request(PUT), &[b"\0\x7f\0\0\0"]).await.expect("a response");
         let text = "grpc: received message larger than max (2130706432 vs. 2097152)";
         assert_eq!(large.end(), ("8".into(), text.into()));
     });
     still_serves(&server);
 }
 
-/// A frame with a compressed message.
+/// Compresses and frames a message.
 fn gzipped(message: &[u8]) -> Vec<u8> {
     let mut frame = flate2::write::GzEncoder::new(vec![1, 0, 0, 0, 0], flate2::Compression::fast());
     frame.write_all(message).expect("a Vec grows");
@@ -76,17 +77,17 @@ fn gzipped(message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn compressed_requests_have_the_limit_of_others_and_compressed_answers() {
+fn compressed_requests_are_size_limited_and_get_compressed_responses() {
     let server = TestServer::open();
     client(&server, async |client| {
         let ask = async |frame: &[u8]| {
             let request = request(PUT).header("grpc-encoding", "gzip");
-            call(&client, request, &[frame]).await.expect("an answer")
+            call(&client, request, &[frame]).await.expect("a response")
         };
         let longest = vec![7; 2 << 20];
         for (frame, message) in [
             (gzipped(b"abc"), &b"abc"[..]),
-            // Each message can be compressed or not.
+            // Compression is optional for each message.
             (ECHOED.to_vec(), b"abc"),
             (gzipped(&longest), &longest),
         ] {
@@ -101,7 +102,7 @@ fn compressed_requests_have_the_limit_of_others_and_compressed_answers() {
             assert!(text == message);
         }
         assert_eq!(ask(b"\0\0\0\0\0").await.body, b"\0\0\0\0\0"[..]);
-        // A few kilobytes that would become 10 MB.
+        // A few kilobytes that would expand to 10 MB.
         let text = "grpc: received message after decompression larger than max 2097152";
         assert_eq!(ask(&gzipped(&vec![0; 10 << 20])).await.end(), ("8".into(), text.into()));
         let text = "grpc: failed to decompress the message: gzip: invalid header";
@@ -117,29 +118,29 @@ fn compressed_requests_have_the_limit_of_others_and_compressed_answers() {
 }
 
 #[test]
-fn a_client_that_violates_http2_learns_why() {
+fn an_http2_violation_gets_a_goaway_with_the_reason() {
     let server = TestServer::open();
-    // The first frame has data of stream 0.
+    // The first frame is DATA on stream 0.
     let answer = server.raw(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x01\0\0\0\0\0\0x");
     assert!(answer.ends_with("\0\0\0\x01"), "GOAWAY with PROTOCOL_ERROR: {answer:?}");
     still_serves(&server);
 }
 
 #[test]
-fn half_requests_are_given_up_after_their_time() {
+fn incomplete_headers_time_out() {
     let limits = Limits { head_timeout: Duration::from_millis(100), ..Limits::default() };
     let server = TestServer::with(limits);
     for half in [&b""[..], b"PRI * HTTP", b"GET /health HTTP/1.1\r\nHost:"] {
         let mut stream = server.connect();
         stream.write_all(half).expect("sent");
         let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).expect("closed by the front");
+        stream.read_to_end(&mut answer).expect("closed by the server");
     }
     still_serves(&server);
 }
 
 #[test]
-fn requests_that_are_never_ended_do_not_keep_others_from_sending() {
+fn unfinished_requests_do_not_block_others() {
     let limits = Limits {
         partial_bytes_max: 300_000,
         partial_pause_max: Duration::from_millis(20),
@@ -156,19 +157,19 @@ fn requests_that_are_never_ended_do_not_keep_others_from_sending() {
             sender.send_data(message[..110_000].to_vec().into(), false).expect("open");
             (response, sender)
         });
-        let whole = async || call(&client, request(PUT), &[&message]).await.expect("an answer");
+        let whole = async || call(&client, request(PUT), &[&message]).await.expect("a response");
         while whole().await.body.is_empty() {}
         let mut ended = Vec::new();
         for (response, mut sender) in begun {
             let _ = sender.send_data(message[110_000..].to_vec().into(), true);
-            ended.push(answer(response).await.expect("an answer").end().0);
+            ended.push(answer(response).await.expect("a response").end().0);
         }
-        assert!(ended.contains(&"8".into()), "no request was refused: {ended:?}");
+        assert!(ended.contains(&"8".into()), "no request was rejected: {ended:?}");
     });
 }
 
 #[test]
-fn a_peer_that_never_answers_pings_is_cut_off() {
+fn a_peer_that_ignores_pings_is_disconnected() {
     let limits = Limits {
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(50),
@@ -176,7 +177,7 @@ fn a_peer_that_never_answers_pings_is_cut_off() {
     };
     let server = TestServer::with(limits);
     let mut stream = server.connect();
-    // A client that opens HTTP/2 correctly and then sends nothing more.
+    // The client opens HTTP/2 correctly and then goes silent.
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
@@ -185,7 +186,7 @@ fn a_peer_that_never_answers_pings_is_cut_off() {
 }
 
 #[test]
-fn of_too_many_connections_those_of_the_busiest_address_are_closed() {
+fn excess_connections_are_evicted_from_the_busiest_address() {
     let server = TestServer::with(Limits { connections_max: 4, ..Limits::default() });
     let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
     let connect = |from: &str| {
@@ -214,7 +215,7 @@ fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
     let counts = client(&server, async |_| {
         let (mut open, mut counts) = (Vec::new(), Vec::new());
         for _ in 0..3 {
-            let stream = tokio::net::TcpStream::connect(address).await.expect("the front listens");
+            let stream = tokio::net::TcpStream::connect(address).await.expect("the server listens");
             let (mut client, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
             tokio::spawn(connection);
             let before = open.len();
@@ -237,7 +238,7 @@ fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
 }
 
 #[test]
-fn streams_beyond_the_limit_are_refused() {
+fn the_stream_limit_is_advertised() {
     let server = TestServer::with(Limits { streams_max: 4, ..Limits::default() });
     client(&server, async |client| {
         let mut client = client.ready().await.expect("open");

@@ -1,4 +1,4 @@
-//! Tests of the front with clients over real sockets.
+//! Tests the frontend with clients over real sockets.
 
 mod framing;
 mod gateway;
@@ -25,11 +25,11 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const ECHOED: &[u8] = b"\0\0\0\0\x03abc";
 
 #[test]
-fn a_unary_call_is_answered_with_a_frame_and_a_status() {
+fn a_unary_call_returns_a_frame_and_a_status() {
     let server = TestServer::open();
     let answer =
         test_server::client(&server, async |client| call(&client, request(PUT), &[ECHOED]).await);
-    let answer = answer.expect("an answer");
+    let answer = answer.expect("a response");
     assert_eq!((answer.status, &answer.body[..]), (200, ECHOED));
     assert_eq!(answer.headers["content-type"], "application/grpc");
     assert!(answer.headers.get("content-length").is_none());
@@ -58,12 +58,12 @@ fn a_unary_call_is_answered_with_a_frame_and_a_status() {
 }
 
 #[test]
-fn an_error_stands_in_the_headers_with_its_text_escaped() {
+fn an_error_is_sent_in_the_headers_with_an_escaped_message() {
     let server = TestServer::open();
     let path = "/etcdserverpb.KV/DeleteRange";
     let answer =
         test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
-    let answer = answer.expect("an answer");
+    let answer = answer.expect("a response");
     assert_eq!((answer.status, answer.body.len()), (200, 0));
     assert_eq!(answer.headers["grpc-status"], "5");
     assert_eq!(answer.headers["grpc-message"], "no such k%C3%A9y: 100%25");
@@ -71,7 +71,7 @@ fn an_error_stands_in_the_headers_with_its_text_escaped() {
 }
 
 #[test]
-fn metadata_reach_the_service() {
+fn metadata_reaches_the_service() {
     let server = TestServer::open();
     test_server::client(&server, async |client| {
         let plain = request(PUT).header("token", "t1").header("hasleader", "true");
@@ -85,7 +85,7 @@ fn metadata_reach_the_service() {
     assert!(heard[1].contains("Some(\"t2\"), requires_leader: false"), "{heard:?}");
 }
 
-/// Some clients send the addresses of all members, or the path of a Unix socket.
+/// Some clients send all member addresses, or a Unix socket path.
 #[test]
 fn the_authority_of_a_request_can_be_anything() {
     let server = TestServer::open();
@@ -96,11 +96,11 @@ fn the_authority_of_a_request_can_be_anything() {
         let call = async {
             let head = Rc::new(client::head(authority, PUT, "a test"));
             let mut call = client.start(&head, ECHOED.into(), true).await.expect("open");
-            call.only().await.expect("an answer")
+            call.only().await.expect("a response")
         };
         or(call, async {
             served.await;
-            panic!("the connection has ended")
+            panic!("the connection closed")
         })
         .await
     };
@@ -112,13 +112,13 @@ fn the_authority_of_a_request_can_be_anything() {
 }
 
 #[test]
-fn a_bidirectional_stream_answers_while_it_is_open_and_ends_when_the_client_does() {
+fn a_bidirectional_stream_responds_until_the_client_closes_it() {
     let server = TestServer::open();
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let request = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
         let (response, mut sender) = client.send_request(request, false).expect("sent");
-        let mut body = response.await.expect("headers at once").into_body();
+        let mut body = response.await.expect("immediate headers").into_body();
         for text in ["abc", "xyz"] {
             let frame = [b"\0\0\0\0\x03", text.as_bytes()].concat();
             sender.send_data(frame.clone().into(), false).expect("open");
@@ -126,38 +126,38 @@ fn a_bidirectional_stream_answers_while_it_is_open_and_ends_when_the_client_does
         }
         sender.send_data(Bytes::new(), true).expect("open");
         assert!(body.data().await.is_none());
-        let trailers = body.trailers().await.expect("well").expect("trailers");
+        let trailers = body.trailers().await.expect("no error").expect("trailers");
         assert_eq!(trailers["grpc-status"], "0");
     });
     wait(|| server.count_heard("dropped") == 1);
 }
 
 #[test]
-fn a_stream_that_fails_says_so_in_its_trailers() {
+fn a_failed_stream_reports_its_status_in_the_trailers() {
     let server = TestServer::open();
     let path = "/v3electionpb.Election/Observe";
     let answer =
         test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
-    assert_eq!(answer.expect("an answer").end(), ("14".into(), "not now".into()));
+    assert_eq!(answer.expect("a response").end(), ("14".into(), "not now".into()));
 }
 
 #[test]
-fn a_stream_ends_after_its_timeout() {
+fn a_stream_fails_after_its_timeout() {
     let server = TestServer::open();
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
-        // Long enough for the call to begin, also on a busy machine.
+        // Long enough for the call to start, even on a busy machine.
         let request = request("/etcdserverpb.Watch/Watch").header("grpc-timeout", "500m");
         let request = request.body(()).expect("a request");
         let (response, _sender) = client.send_request(request, false).expect("sent");
-        let answer = test_server::answer(response).await.expect("an answer");
+        let answer = test_server::answer(response).await.expect("a response");
         assert_eq!(answer.end(), ("4".into(), "context deadline exceeded".into()));
     });
     assert_eq!(server.count_heard("dropped"), 1);
 }
 
 #[test]
-fn a_reset_drops_the_call_it_concerns() {
+fn a_stream_reset_cancels_its_call() {
     let server = TestServer::open();
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
@@ -166,19 +166,19 @@ fn a_reset_drops_the_call_it_concerns() {
             let request = request(path).body(()).expect("a request");
             let (_response, mut sender) = client.send_request(request, false).expect("sent");
             sender.send_data(ECHOED.into(), false).expect("open");
-            // When this call is answered, the first one has begun.
-            call(&client, self::request(PUT), &[ECHOED]).await.expect("answered meanwhile");
+            // Once this call returns, the first one has started.
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
             sender.send_reset(h2::Reason::CANCEL);
             dropped += 1;
             while server.count_heard("dropped") < dropped {
-                call(&client, self::request(PUT), &[ECHOED]).await.expect("answered meanwhile");
+                call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
             }
         }
     });
 }
 
 #[test]
-fn a_stream_goes_on_only_when_its_client_has_received_long_messages() {
+fn a_stream_pauses_until_large_messages_are_received() {
     let server = TestServer::open();
     let received = || {
         let is_one = |event: &&FrontEvent| matches!(event, FrontEvent::MessageReceived { .. });
@@ -188,14 +188,14 @@ fn a_stream_goes_on_only_when_its_client_has_received_long_messages() {
         let mut opened = client.clone().ready().await.expect("open");
         let watch = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
         let (response, mut sender) = opened.send_request(watch, false).expect("sent");
-        // Longer than the window of the stream.
+        // Larger than the stream's flow-control window.
         let long = [&b"\0\0\x01\0\0"[..], &[7; 1 << 16]].concat();
         sender.send_data(long.clone().into(), false).expect("open");
-        let mut body = response.await.expect("headers at once").into_body();
+        let mut body = response.await.expect("immediate headers").into_body();
         let mut left = 2 * long.len() - body.data().await.expect("open").expect("no error").len();
         let before = received();
         sender.send_data(long.into(), false).expect("open");
-        call(&client, request(PUT), &[ECHOED]).await.expect("answered meanwhile");
+        call(&client, request(PUT), &[ECHOED]).await.expect("not blocked");
         assert_eq!(received(), before + 1, "only the put");
         while left > 0 {
             let used = body.flow_control().used_capacity();
@@ -206,7 +206,7 @@ fn a_stream_goes_on_only_when_its_client_has_received_long_messages() {
 }
 
 #[test]
-fn a_slow_reader_holds_its_stream_and_nobody_else() {
+fn a_slow_reader_blocks_only_its_own_stream() {
     let server = TestServer::open();
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
@@ -215,7 +215,7 @@ fn a_slow_reader_holds_its_stream_and_nobody_else() {
         let (response, mut sender) = client.send_request(request, false).expect("sent");
         sender.send_data(ECHOED.into(), true).expect("open");
         for _ in 0..20 {
-            call(&client, self::request(PUT), &[ECHOED]).await.expect("answered meanwhile");
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
         }
         let answer = test_server::answer(response).await.expect("all of it");
         assert_eq!(answer.body.len(), 200 * 10_005);
@@ -223,9 +223,10 @@ fn a_slow_reader_holds_its_stream_and_nobody_else() {
     });
 }
 
-/// Lease renewals are such frames. They stay unread on the server while the client does not read their answers.
+/// Lease renewals are such frames. The server leaves them unread while the client is not reading
+/// responses.
 #[test]
-fn small_frames_whose_answers_are_not_read_hold_their_stream_and_nobody_else() {
+fn unread_responses_to_small_frames_block_only_their_own_stream() {
     const FRAMES: usize = 40_000;
     let server = TestServer::open();
     test_server::client(&server, async |client| {
@@ -237,7 +238,7 @@ fn small_frames_whose_answers_are_not_read_hold_their_stream_and_nobody_else() {
         }
         sender.send_data(Bytes::new(), true).expect("open");
         for _ in 0..20 {
-            call(&client, self::request(PUT), &[ECHOED]).await.expect("answered meanwhile");
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
         }
         let answer = test_server::answer(response).await.expect("all of it");
         assert_eq!(answer.body.len(), FRAMES * ECHOED.len());
@@ -246,7 +247,7 @@ fn small_frames_whose_answers_are_not_read_hold_their_stream_and_nobody_else() {
 }
 
 #[test]
-fn a_long_answer_is_one_message() {
+fn a_chunked_response_is_one_message() {
     let server = TestServer::open();
     let path = "/etcdserverpb.Maintenance/HashKV";
     let answer =
@@ -257,7 +258,7 @@ fn a_long_answer_is_one_message() {
 }
 
 #[test]
-fn a_client_that_takes_nothing_of_an_answer_loses_its_connection() {
+fn a_client_that_stalls_on_a_response_is_disconnected() {
     let answer_timeout = Duration::from_millis(1);
     let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
     test_server::client(&server, async |client| {
@@ -269,7 +270,7 @@ fn a_client_that_takes_nothing_of_an_answer_loses_its_connection() {
         let (response, mut sender) = client.send_request(long, false).expect("sent");
         sender.send_data(ECHOED.into(), true).expect("open");
         let mut body = response.await.expect("headers").into_body();
-        // The client does not enlarge the flow control window, so the server cannot send more.
+        // The client never opens the flow-control window, so the server cannot send more.
         while let Some(Ok(_)) = body.data().await {}
         assert!(client.ready().await.is_err(), "the connection is closed");
     });
@@ -277,14 +278,14 @@ fn a_client_that_takes_nothing_of_an_answer_loses_its_connection() {
 }
 
 #[test]
-fn a_client_that_takes_nothing_of_a_page_loses_its_connection() {
+fn a_client_that_stalls_on_a_page_is_disconnected() {
     let answer_timeout = Duration::from_millis(1);
     let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let page = http::Request::get("http://x/").body(()).expect("a request");
         let (response, _) = client.send_request(page, true).expect("sent");
-        // The page is longer than the flow control window.
+        // The page is larger than the flow-control window.
         let mut body = response.await.expect("headers").into_body();
         while let Some(Ok(_)) = body.data().await {}
         assert!(client.ready().await.is_err(), "the connection is closed");
@@ -292,11 +293,11 @@ fn a_client_that_takes_nothing_of_a_page_loses_its_connection() {
 }
 
 #[test]
-fn a_client_that_takes_nothing_over_http1_loses_its_connection() {
+fn a_client_that_stalls_over_http1_is_disconnected() {
     let answer_timeout = Duration::from_millis(1);
     let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
     let mut stream = server.connect();
-    // More than the buffers of the sockets can take.
+    // More than the socket buffers can hold.
     stream.write_all(&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2000)).expect("sent");
     wait(|| server.open_connections() == 1);
     wait(|| server.open_connections() == 0);
@@ -305,7 +306,7 @@ fn a_client_that_takes_nothing_over_http1_loses_its_connection() {
 #[test]
 fn the_last_message_of_a_stream_uses_memory_until_it_was_sent() {
     let server = TestServer::open();
-    // Longer than the flow control window.
+    // Larger than the flow-control window.
     let message = [&[0][..], &100_000_u32.to_be_bytes(), &[7; 100_000]].concat();
     test_server::client(&server, async |client| {
         let mut opened = client.clone().ready().await.expect("open");
@@ -313,7 +314,7 @@ fn the_last_message_of_a_stream_uses_memory_until_it_was_sent() {
         let (response, mut sender) = opened.send_request(request, false).expect("sent");
         sender.send_data(message.clone().into(), true).expect("open");
         for _ in 0..20 {
-            call(&client, self::request(PUT), &[ECHOED]).await.expect("answered meanwhile");
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
         }
         assert_eq!(server.count_heard("sent"), 0);
         let answer = test_server::answer(response).await.expect("all of it");
@@ -323,18 +324,18 @@ fn the_last_message_of_a_stream_uses_memory_until_it_was_sent() {
 }
 
 #[test]
-fn a_call_with_one_request_gets_no_other() {
+fn a_server_streaming_call_ignores_extra_requests() {
     let server = TestServer::open();
     let (path, requests) = ("/etcdserverpb.KV/RangeStream", ECHOED.repeat(2));
     let answer = test_server::client(&server, async |client| {
         call(&client, request(path), &[&requests]).await
     });
-    let answer = answer.expect("an answer");
+    let answer = answer.expect("a response");
     assert_eq!((&answer.body[..], answer.end().0.as_str()), (ECHOED, "0"));
 }
 
 #[test]
-fn plain_pages_have_etcds_statuses_and_headers() {
+fn http_endpoints_have_etcds_statuses_and_headers() {
     let server = TestServer::open();
     let (status, head, body) = server.http1("GET", "/health?serializable=true", "");
     assert_eq!(status, 503);
@@ -357,7 +358,7 @@ fn plain_pages_have_etcds_statuses_and_headers() {
 }
 
 #[test]
-fn a_stop_ends_what_lasts_lets_the_rest_finish_and_cuts_what_never_does() {
+fn shutdown_closes_streams_drains_calls_and_aborts_stuck_ones() {
     let limits = Limits { grace: Duration::from_millis(700), ..Limits::default() };
     let server = TestServer::with(limits);
     let idle = server.connect();
@@ -374,35 +375,35 @@ fn a_stop_ends_what_lasts_lets_the_rest_finish_and_cuts_what_never_does() {
             response
         };
         let slow = sent("/etcdserverpb.Maintenance/Status");
-        let hanging = sent("/etcdserverpb.KV/Compact");
+        let stuck = sent("/etcdserverpb.KV/Compact");
         call(&client, request(PUT), &[ECHOED]).await.expect("serving");
         server.stop();
         assert!(watch.data().await.is_none());
-        let trailers = watch.trailers().await.expect("well").expect("some");
+        let trailers = watch.trailers().await.expect("no error").expect("some");
         assert_eq!(trailers["grpc-message"], "etcdserver: server stopped");
         server.heard.lock().expect("not poisoned").push("go on".into());
-        let answer = test_server::answer(slow).await.expect("a call that runs may end well");
+        let answer = test_server::answer(slow).await.expect("an in-flight call may finish");
         assert_eq!(answer.body, ECHOED);
-        hanging.await
+        stuck.await
     });
-    assert!(cut.is_err(), "a call that never ends is cut after the grace period");
+    assert!(cut.is_err(), "a stuck call is aborted after the grace period");
     server.closed();
     drop(idle);
     assert!(std::net::TcpStream::connect(server.address).is_err());
 }
 
 #[test]
-fn the_only_client_is_waited_for_in_place() {
+fn the_core_lingers_for_a_lone_client() {
     let server = TestServer::patient(Duration::from_secs(60));
     let lingers = || server.count_heard("lingers");
     test_server::client(&server, async |client| {
         for calls in 1..=10 {
-            let answer = call(&client, request(PUT), &[ECHOED]).await.expect("an answer");
+            let answer = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
             assert_eq!(answer.body, ECHOED);
             wait(|| lingers() >= calls);
         }
     });
-    // The closed socket ends the wait. Otherwise it would last a minute.
+    // Closing the socket interrupts the wait, which would otherwise take a minute.
     wait(|| server.open_connections() == 0);
     let mut stream = server.connect();
     for _ in 0..10 {
@@ -415,11 +416,11 @@ fn the_only_client_is_waited_for_in_place() {
 }
 
 #[test]
-fn a_wait_in_place_that_was_in_vain_or_wrong_harms_nobody() {
+fn a_linger_timeout_or_spurious_wakeup_is_harmless() {
     for server in [TestServer::patient(Duration::ZERO), TestServer::credulous()] {
         test_server::client(&server, async |client| {
             for _ in 0..10 {
-                let answer = call(&client, request(PUT), &[ECHOED]).await.expect("an answer");
+                let answer = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
                 assert_eq!(answer.body, ECHOED);
             }
         });
@@ -428,7 +429,7 @@ fn a_wait_in_place_that_was_in_vain_or_wrong_harms_nobody() {
 }
 
 #[test]
-fn nobody_waits_in_place_with_requests_at_hand() {
+fn the_core_does_not_linger_with_requests_pending() {
     const REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
     // More than hyper handles in one poll.
     const REQUESTS: usize = 100;
@@ -444,13 +445,13 @@ fn nobody_waits_in_place_with_requests_at_hand() {
 }
 
 #[test]
-fn nobody_is_waited_for_in_place_while_others_are_there() {
+fn the_core_does_not_linger_with_other_connections_or_calls() {
     let server = TestServer::patient(Duration::from_secs(60));
     let lingers = || server.count_heard("lingers");
     let idle = server.connect();
     wait(|| server.open_connections() == 1);
     test_server::client(&server, async |client| {
-        call(&client, request(PUT), &[ECHOED]).await.expect("an answer");
+        call(&client, request(PUT), &[ECHOED]).await.expect("a response");
     });
     assert_eq!(lingers(), 0, "another connection is open");
     drop(idle);
@@ -459,14 +460,14 @@ fn nobody_is_waited_for_in_place_while_others_are_there() {
         let slow = request("/etcdserverpb.Maintenance/Status").body(()).expect("a request");
         let (slow, mut body) = client.send_request(slow, false).expect("sent");
         body.send_data(ECHOED.into(), true).expect("sent");
-        call(&client, request(PUT), &[ECHOED]).await.expect("an answer");
+        call(&client, request(PUT), &[ECHOED]).await.expect("a response");
         server.heard.lock().expect("not poisoned").push("go on".into());
-        assert_eq!(test_server::answer(slow).await.expect("an answer").body, ECHOED);
+        assert_eq!(test_server::answer(slow).await.expect("a response").body, ECHOED);
     });
     let heard = server.heard.lock().expect("not poisoned").clone();
     let at = |what| heard.iter().position(|heard| heard.starts_with(what)).expect("heard");
     let meanwhile = &heard[at("Status")..at("go on")];
-    assert!(!meanwhile.contains(&"lingers".into()), "a call is being answered: {meanwhile:?}");
+    assert!(!meanwhile.contains(&"lingers".into()), "a call is in flight: {meanwhile:?}");
 }
 
 #[test]
@@ -490,7 +491,7 @@ fn connections_go_to_the_core_with_the_fewest() {
 }
 
 #[test]
-fn clients_that_come_one_after_the_other_meet_the_same_core() {
+fn sequential_clients_get_the_same_core() {
     let (address, acceptor, incoming) = test_server::accept(None, 2, &Limits::default());
     let [first, second] = [0, 1].map(|core: usize| &incoming[core]);
     let connect = || std::net::TcpStream::connect(address).expect("listening");

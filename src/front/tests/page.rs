@@ -1,4 +1,4 @@
-//! The page at `/`. `tests/page` opens it in a browser.
+//! The web page at `/`. For tests in a real browser, see `tests/page`.
 
 use cored_proto::METHODS;
 
@@ -6,7 +6,7 @@ use super::super::{json, pages::START};
 use super::test_server::TestServer;
 
 #[test]
-fn the_page_allows_nothing_but_itself() {
+fn the_page_has_a_strict_content_security_policy() {
     let server = TestServer::open();
     let (status, head, body) = server.http1("GET", "/", "");
     assert_eq!((status, body.as_str()), (200, START));
@@ -17,9 +17,9 @@ fn the_page_allows_nothing_but_itself() {
 }
 
 #[test]
-fn the_page_needs_nothing_from_outside_and_makes_no_html_of_data() {
+fn the_page_is_self_contained_and_never_renders_data_as_html() {
     for line in START.lines().filter(|line| line.contains("://")) {
-        // The name of a language, not an address.
+        // An XML namespace, which is never fetched.
         assert!(line.contains("xmlns='http://www.w3.org/2000/svg'"), "{line}");
     }
     for word in [" src=", "url(", "@import", "innerHTML", "outerHTML", "insertAdjacent", "eval("] {
@@ -27,7 +27,7 @@ fn the_page_needs_nothing_from_outside_and_makes_no_html_of_data() {
     }
 }
 
-/// The table of the page has each request that it sends, with the method that counts it.
+/// The page's `METHODS` table must list each route it calls, with the matching method name.
 #[test]
 fn the_page_calls_methods_that_exist() {
     let routes = json::table();

@@ -1,4 +1,4 @@
-//! `/v3/kv/raw/KEY`, in front of a store with two keys.
+//! `/v3/kv/raw/KEY`, backed by a stub store with two keys.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -21,7 +21,7 @@ fn header() -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: 9, ..Default::default() })
 }
 
-/// Answers a range of one key.
+/// Serves a single-key range.
 pub(super) fn range(request: Bytes) -> Response {
     let key = pb::RangeRequest::decode(request).expect("a range").key;
     let value = match &key[..] {
@@ -56,7 +56,7 @@ fn whole(message: Vec<u8>) -> Response {
     Bytes::from(message).into()
 }
 
-/// Answers a transaction that writes one key, and records its operation.
+/// Serves a transaction that writes one key, and records its operation.
 pub(super) fn txn(request: Bytes, heard: &Heard) -> Response {
     let txn = pb::TxnRequest::decode(request).expect("a transaction");
     let exists = |key: &Bytes| *key == KEY;
@@ -103,7 +103,7 @@ fn ask(server: &TestServer, verb: &str, path: &str, headers: &str) -> (u16, Stri
 }
 
 #[test]
-fn a_value_is_read_with_its_revisions_and_can_do_no_harm_in_a_browser() {
+fn a_value_is_returned_with_its_revisions_and_security_headers() {
     let server = TestServer::open();
     let (status, head, body) = ask(&server, "GET", PATH, "");
     assert_eq!((status, body.as_str()), (200, "<b>"));
@@ -150,7 +150,7 @@ fn a_value_that_the_client_has_is_not_sent_again() {
 }
 
 #[test]
-fn writes_depend_on_the_revision_that_the_client_knows() {
+fn writes_honor_etag_preconditions() {
     let server = TestServer::open();
     let other = "/v3/kv/raw/other";
     for (verb, path, headers, status) in [
@@ -187,7 +187,7 @@ fn writes_depend_on_the_revision_that_the_client_knows() {
 }
 
 #[test]
-fn pages_of_other_sites_write_nothing() {
+fn cross_site_writes_are_rejected() {
     let server = TestServer::open();
     for headers in ["Origin: http://evil\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
         for verb in ["PUT", "DELETE"] {
@@ -195,5 +195,5 @@ fn pages_of_other_sites_write_nothing() {
         }
     }
     assert_eq!(server.count_heard("Request"), 0);
-    assert_eq!(ask(&server, "PUT", PATH, "Origin: http://x\r\n").0, 204, "an own page");
+    assert_eq!(ask(&server, "PUT", PATH, "Origin: http://x\r\n").0, 204, "same origin");
 }

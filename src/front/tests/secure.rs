@@ -14,7 +14,8 @@ use crate::config::tls::{Pair, Tls};
 use crate::tls::tests::connect_from;
 use crate::tls::{self, Trust};
 
-/// A TLS server with the certificate of `pair`. With an `authority`, clients need a certificate that it has issued.
+/// A TLS server with the certificate in `pair`. With an `authority`, clients need a certificate
+/// issued by it.
 fn server(pair: Pair, authority: Option<PathBuf>) -> tls::Server {
     let tls = Tls {
         pair: Some(pair),
@@ -22,10 +23,10 @@ fn server(pair: Pair, authority: Option<PathBuf>) -> tls::Server {
         trusted_ca_file: authority,
         ..Tls::default()
     };
-    tls::Server::open(tls).expect("it is whole")
+    tls::Server::open(tls).expect("a valid configuration")
 }
 
-/// A test server with a self-signed certificate, and the directory of that certificate.
+/// A test server with a self-signed certificate, and the directory that holds the certificate.
 fn secure_server(limits: Limits) -> (TestServer, tempfile::TempDir) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let hosts = ["localhost".to_owned()];
@@ -33,7 +34,8 @@ fn secure_server(limits: Limits) -> (TestServer, tempfile::TempDir) {
     (TestServer::secure(limits, server(pair, None)), directory)
 }
 
-/// Returns the answer to `request`, a line that headers may follow. The client trusts the certificate in the file `trust`, and has that of `pair`.
+/// Sends `request` (a request line, optionally followed by headers) and returns the response. The
+/// client trusts the certificate in the file `trust`, and presents the one in `pair`.
 fn ask(server: &TestServer, trust: &Path, pair: Option<&Pair>, request: &str) -> String {
     ask_on(server.connect(), trust, pair, request)
 }
@@ -47,7 +49,7 @@ fn ask_on(socket: TcpStream, trust: &Path, pair: Option<&Pair>, request: &str) -
     let (line, headers) = request.split_once('\n').unwrap_or((request, ""));
     write!(stream, "{line} HTTP/1.1\r\n{headers}{rest}").expect("sent");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer and the end of TLS");
+    stream.read_to_string(&mut answer).expect("a response and a clean TLS close");
     answer
 }
 
@@ -57,7 +59,7 @@ fn answers(server: &TestServer, directory: &tempfile::TempDir) -> bool {
 }
 
 #[test]
-fn a_client_is_known_by_the_common_name_of_its_certificate() {
+fn a_client_is_identified_by_its_certificates_common_name() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let file = |name: &str| directory.path().join(name);
     let pair = Pair { cert_file: file("alice.crt"), key_file: file("alice.key") };
@@ -76,7 +78,7 @@ fn a_client_is_known_by_the_common_name_of_its_certificate() {
     assert_eq!(server.count_heard("Put"), 1);
     let heard = server.heard.lock().expect("not poisoned").clone();
     assert!(heard[0].contains("common_name: Some(\"alice\")"), "{heard:?}");
-    // A browser shows the certificate for the pages of any site.
+    // A browser presents the certificate on behalf of any website.
     let foreign = "POST /v3/kv/put\nOrigin: https://evil\r\n";
     let answer = ask(&server, &trust, Some(&pair), foreign);
     assert!(answer.starts_with("HTTP/1.1 403 "), "{answer}");
@@ -94,7 +96,7 @@ fn a_handshake_has_a_deadline() {
     let (server, directory) = secure_server(Limits { handshake_timeout, ..Limits::default() });
     let silent = server.connect();
     let mut slow = server.connect();
-    // The header of a TLS record, whose content never follows.
+    // A TLS record header whose content never arrives.
     slow.write_all(&[22, 3, 1, 1, 0, 1]).expect("sent");
     assert!(answers(&server, &directory));
     assert!(is_closed(&silent) && is_closed(&slow));
@@ -102,7 +104,7 @@ fn a_handshake_has_a_deadline() {
 }
 
 #[test]
-fn many_handshakes_of_an_address_end_none_of_another() {
+fn a_handshake_flood_does_not_evict_other_addresses() {
     let handshake_timeout = Duration::from_secs(3600);
     let limits = Limits { handshake_timeout, handshakes_max: 10, ..Limits::default() };
     let (server, directory) = secure_server(limits);
@@ -115,7 +117,7 @@ fn many_handshakes_of_an_address_end_none_of_another() {
 
     let early = connect_from("127.0.0.2", server.address);
     let many: Vec<TcpStream> = (0..60).map(|_| server.connect()).collect();
-    // Some are closed already.
+    // Some are already closed.
     many.iter().step_by(2).for_each(|mut stream| drop(stream.write_all(&hello)));
     wait(|| server.open_connections() <= 10);
     let answer = ask_on(early, &trust, None, "GET /metrics");
@@ -123,12 +125,12 @@ fn many_handshakes_of_an_address_end_none_of_another() {
 }
 
 #[test]
-fn silent_clients_keep_nobody_waiting() {
+fn stalled_handshakes_do_not_block_others() {
     let handshake_timeout = Duration::from_secs(3600);
     let limits = Limits { handshake_timeout, handshakes_max: 10, ..Limits::default() };
     let (server, directory) = secure_server(limits);
     let silent: Vec<TcpStream> = (0..30).map(|_| server.connect()).collect();
     assert!(answers(&server, &directory));
-    assert!(is_closed(&silent[0]), "the oldest handshake is ended");
+    assert!(is_closed(&silent[0]), "the oldest handshake is aborted");
     wait(|| server.open_connections() <= 10);
 }

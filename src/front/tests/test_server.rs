@@ -1,4 +1,5 @@
-//! A test server: the front on its own executor, with a simple service. And clients for it.
+//! A test server that runs the frontend on its own executor with a stub service, and clients for
+//! it.
 
 use std::cell::RefCell;
 use std::future::{pending, ready};
@@ -26,15 +27,15 @@ use crate::front::{
 use crate::runtime;
 use crate::tls;
 
-/// The calls that the service received, and other events of a test.
+/// A log of the calls that the service received, and of other test events.
 pub(super) type Heard = Arc<Mutex<Vec<String>>>;
 
-/// A service that answers with the request. Some methods behave differently, for a certain test.
+/// A service that echoes requests. Some methods behave differently for specific tests.
 struct Echo {
     heard: Heard,
 }
 
-/// Records that a call was dropped before it was answered.
+/// Records that a call was dropped.
 struct Dropped(Heard);
 
 impl Drop for Dropped {
@@ -140,7 +141,7 @@ pub(super) fn accept(
     (address, acceptor, incoming)
 }
 
-/// Waits until a socket can be read; see [`Config::linger`].
+/// Waits until a socket is readable; see [`Config::linger`].
 type Wait = Box<dyn Fn(RawFd) -> bool + Send>;
 
 /// A running test server.
@@ -161,17 +162,17 @@ impl TestServer {
         TestServer::build(limits, None, None)
     }
 
-    /// A server with TLS.
     pub(super) fn secure(limits: Limits, tls: tls::Server) -> TestServer {
         TestServer::build(limits, None, Some(tls))
     }
 
-    /// A server that blocks up to `patience` for the next request of its only client. It records each wait.
-    pub(super) fn patient(patience: Duration) -> TestServer {
-        TestServer::build(Limits::default(), Some(Box::new(move |fd| readable(fd, patience))), None)
+    /// A server that lingers up to `timeout` for a lone client's next request, and records each
+    /// wait.
+    pub(super) fn patient(timeout: Duration) -> TestServer {
+        TestServer::build(Limits::default(), Some(Box::new(move |fd| readable(fd, timeout))), None)
     }
 
-    /// A server whose [`Config::linger`] always says that the client has sent something.
+    /// A server whose [`Config::linger`] always reports the socket as readable.
     pub(super) fn credulous() -> TestServer {
         TestServer::build(Limits::default(), Some(Box::new(|_| true)), None)
     }
@@ -179,7 +180,7 @@ impl TestServer {
     fn build(limits: Limits, wait: Option<Wait>, tls: Option<tls::Server>) -> TestServer {
         let (address, acceptor, mut incoming) = accept(tls, 1, &limits);
         let (heard, events) = (Heard::default(), Arc::new(Mutex::new(Vec::new())));
-        let (said, done) = mpsc::channel();
+        let (finished, done) = mpsc::channel();
         let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
         let of_linger = Arc::clone(&heard);
         let incoming = incoming.remove(0);
@@ -204,28 +205,26 @@ impl TestServer {
                 serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
             });
             served.expect("an executor");
-            said.send(()).expect("the test waits");
+            finished.send(()).expect("the test waits");
         });
         TestServer { address, heard, events, acceptor: RefCell::new(Some(acceptor)), done }
     }
 
-    /// Stops the server.
     pub(super) fn stop(&self) {
         drop(self.acceptor.take());
     }
 
-    /// Number of open connections.
     pub(super) fn open_connections(&self) -> usize {
         self.acceptor.borrow().as_ref().map_or(0, Acceptor::open)
     }
 
     /// Waits until [`serve`] has returned.
     pub(super) fn closed(&self) {
-        self.done.recv_timeout(Duration::from_secs(60)).expect("the front returns");
+        self.done.recv_timeout(Duration::from_secs(60)).expect("`serve` returns");
     }
 
     pub(super) fn connect(&self) -> TcpStream {
-        let stream = TcpStream::connect(self.address).expect("the front listens");
+        let stream = TcpStream::connect(self.address).expect("the server listens");
         stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
         stream
     }
@@ -235,7 +234,7 @@ impl TestServer {
         let mut stream = self.connect();
         stream.write_all(bytes).expect("sent");
         let mut answer = Vec::new();
-        // The server may reset the connection after its answer.
+        // The server may reset the connection after responding.
         let _ = stream.read_to_end(&mut answer);
         String::from_utf8_lossy(&answer).into_owned()
     }
@@ -245,7 +244,7 @@ impl TestServer {
         self.http1_with("", verb, path, body)
     }
 
-    /// The same with additional headers, each with the end of its line.
+    /// Like [`TestServer::http1`], with extra headers, each terminated by CRLF.
     pub(super) fn http1_with(
         &self,
         headers: &str,
@@ -266,31 +265,31 @@ impl TestServer {
         (status, head.to_ascii_lowercase(), body.to_owned())
     }
 
-    /// The number of recorded events that begin with `what`.
+    /// Counts the recorded events that start with `what`.
     pub(super) fn count_heard(&self, what: &str) -> usize {
         let heard = self.heard.lock().expect("not poisoned");
         heard.iter().filter(|heard| heard.starts_with(what)).count()
     }
 }
 
-/// Blocks until `fd` can be read, at most for `patience`.
-fn readable(fd: RawFd, patience: Duration) -> bool {
-    let mut look = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    let patience_ms = patience.as_millis().try_into().expect("not that long");
-    // SAFETY: the kernel writes into `look` alone.
-    unsafe { libc::poll(&raw mut look, 1, patience_ms) == 1 }
+/// Blocks for up to `timeout` until `fd` is readable.
+fn readable(fd: RawFd, timeout: Duration) -> bool {
+    let mut poll_fd = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+    let timeout_ms = timeout.as_millis().try_into().expect("not that long");
+    // SAFETY: the kernel writes only into `poll_fd`.
+    unsafe { libc::poll(&raw mut poll_fd, 1, timeout_ms) == 1 }
 }
 
 /// Waits until another thread makes the condition true.
 pub(super) fn wait(condition: impl Fn() -> bool) {
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "the condition never became true");
+        assert!(started.elapsed() < Duration::from_secs(60), "the condition never became true");
         std::thread::yield_now();
     }
 }
 
-/// The answer to a gRPC call. The body has messages with their frame headers.
+/// The response to a gRPC call. The body includes the frame headers.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -300,7 +299,7 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    /// The gRPC status and its text, from the trailers or the headers.
+    /// The gRPC status code and message, from the trailers or the headers.
     pub(super) fn end(&self) -> (String, String) {
         let get = |name| {
             let value = self.trailers.get(name).or_else(|| self.headers.get(name));
@@ -317,14 +316,14 @@ pub(super) fn client<T>(server: &TestServer, work: impl AsyncFnOnce(Client) -> T
     let address = server.address;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async move {
-        let stream = tokio::net::TcpStream::connect(address).await.expect("the front listens");
-        // The stream window is smaller than the connection window. Otherwise a stream that is not read would stop all
+        let stream = tokio::net::TcpStream::connect(address).await.expect("the server listens");
+        // Keep the stream window below the connection window, or an unread stream would block all
         // others.
         let mut settings = h2::client::Builder::new();
         settings.initial_window_size(32 << 10).initial_connection_window_size(4 << 20);
         let (client, connection) = settings.handshake(stream).await.expect("HTTP/2");
         tokio::spawn(async move {
-            // Some tests end it with an error.
+            // Some tests make the connection fail.
             let _ = connection.await;
         });
         work(client).await
@@ -335,7 +334,7 @@ pub(super) fn request(path: &str) -> http::request::Builder {
     Request::post(format!("http://x{path}")).header("content-type", "application/grpc")
 }
 
-/// Makes a call, and sends its body in the given pieces.
+/// Makes a call, sending its body in the given chunks.
 pub(super) async fn call(
     client: &Client,
     request: http::request::Builder,
@@ -345,7 +344,7 @@ pub(super) async fn call(
     let request = request.body(()).expect("a request");
     let (response, mut sender) = client.send_request(request, pieces.is_empty())?;
     for (at, piece) in pieces.iter().enumerate() {
-        // Sending fails when the server has refused the call already.
+        // Sending fails if the server has already rejected the call.
         let _ = sender.send_data(Bytes::copy_from_slice(piece), at + 1 == pieces.len());
     }
     answer(response).await

@@ -12,7 +12,7 @@ const CLOSE: u8 = 0x88;
 const PING: u8 = 0x89;
 const PONG: u8 = 0x8a;
 
-/// The request in RFC 6455.
+/// The example request from RFC 6455.
 fn request(path: &str, headers: &str) -> String {
     format!(
         "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
@@ -20,14 +20,14 @@ fn request(path: &str, headers: &str) -> String {
     )
 }
 
-/// Opens a WebSocket. Returns the headers of the answer, too.
+/// Opens a WebSocket, and also returns the response headers.
 fn open(server: &TestServer, path: &str, headers: &str) -> (TcpStream, String) {
     let mut stream = server.connect();
     stream.write_all(request(path, headers).as_bytes()).expect("sent");
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        stream.read_exact(&mut byte).expect("an answer");
+        stream.read_exact(&mut byte).expect("a response");
         head.push(byte[0]);
     }
     let head = String::from_utf8(head).expect("text").to_ascii_lowercase();
@@ -58,10 +58,10 @@ fn receive(stream: &mut TcpStream) -> (u8, Vec<u8>) {
 }
 
 #[test]
-fn a_stream_has_a_message_for_each_line_and_ends_with_its_client() {
+fn a_stream_sends_a_message_per_line_until_the_client_closes() {
     let server = TestServer::open();
     let (mut stream, head) = open(&server, "/v3/lease/keepalive", "Origin: http://x\r\n");
-    // The answer in RFC 6455.
+    // The example response from RFC 6455.
     assert!(head.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo=\r\n"), "{head}");
     let answer = (TEXT, b"{\"result\":{}}".to_vec());
     for _ in 0..3 {
@@ -83,7 +83,7 @@ fn a_stream_has_a_message_for_each_line_and_ends_with_its_client() {
 }
 
 #[test]
-fn a_unary_call_has_one_answer_and_may_have_a_token() {
+fn a_unary_call_has_one_response_and_accepts_a_token() {
     let server = TestServer::open();
     let token = "Sec-WebSocket-Protocol: Bearer, t1\r\n";
     let (mut stream, head) = open(&server, "/v3/lease/leases", token);
@@ -98,11 +98,11 @@ fn a_unary_call_has_one_answer_and_may_have_a_token() {
 }
 
 #[test]
-fn long_answers_wait_for_a_client_that_does_not_read() {
+fn large_streams_wait_for_a_slow_client() {
     let server = TestServer::open();
     let (mut stream, _) = open(&server, "/v3/maintenance/snapshot", "");
     send(&mut stream, TEXT, b"{}");
-    // The service sends 2 MB, of which little is in buffers.
+    // The service sends 2 MB, far more than is buffered.
     std::thread::yield_now();
     let mut messages = 0;
     loop {
@@ -122,14 +122,14 @@ fn an_error_is_a_message() {
     let error = b"{\"error\":{\"code\":14,\"message\":\"not now\"}}";
     assert_eq!(receive(&mut stream), (TEXT, error.to_vec()));
     assert_eq!(receive(&mut stream).0, CLOSE);
-    // A frame without a mask violates the protocol.
+    // An unmasked frame violates the protocol.
     let (mut stream, _) = open(&server, "/v3/watch", "");
     stream.write_all(b"\x81\x02{}").expect("sent");
     assert_eq!(receive(&mut stream), (CLOSE, b"\x03\xea".to_vec()));
 }
 
 #[test]
-fn invalid_requests_for_a_websocket_are_refused() {
+fn invalid_upgrade_requests_are_rejected() {
     let server = TestServer::open();
     let status = |request: String| {
         let request = request.replace("keep-alive, Upgrade", "Upgrade, close");
@@ -145,7 +145,7 @@ fn invalid_requests_for_a_websocket_are_refused() {
 }
 
 #[test]
-fn a_client_that_never_answers_pings_is_cut_off() {
+fn a_client_that_ignores_pings_is_disconnected() {
     let limits = Limits {
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(50),
@@ -160,7 +160,7 @@ fn a_client_that_never_answers_pings_is_cut_off() {
 }
 
 #[test]
-fn a_stop_ends_it() {
+fn shutdown_closes_the_websocket() {
     let server = TestServer::open();
     let (mut stream, _) = open(&server, "/v3/watch", "");
     send(&mut stream, TEXT, b"{}");
