@@ -1,8 +1,8 @@
-//! The base: the newest checkpoint of the whole member, mapped and read in place.
+//! The base: the member's latest checkpoint, memory-mapped and read in place.
 //!
-//! It consists of sorted, immutable blocks, which all shards of all cores share; each shard reads only the keys
-//! that it owns. The caller maps the files. A block is checked when it is first read. If it is damaged, every read
-//! of it returns an error, and the base remembers the fault.
+//! It consists of sorted, immutable blocks shared by all shards; each shard reads only the keys it
+//! owns. The caller maps the files. A block is verified on first access. If it is corrupt, every
+//! read of it fails and the base records the fault.
 
 mod block;
 mod cursor;
@@ -34,18 +34,17 @@ use block::BlockView;
 /// A mapped file of blocks.
 pub type Mapped = Arc<dyn Image>;
 
-/// The bytes of a file, which must never change.
+/// A file's contents, which must never change.
 pub trait Image: Send + Sync {
-    /// The whole file.
     fn bytes(&self) -> &[u8];
 
-    /// Called before `part` is read from its beginning to its end. All other reads are random accesses, for which
-    /// readahead is of no use.
+    /// Hints that `part` is about to be read sequentially. All other reads are random and do not
+    /// benefit from readahead.
     fn will_read(&self, part: Range<usize>) {
         let _ = part;
     }
 
-    /// Frees the memory of `part`, which is read from the disk again when it is needed.
+    /// Evicts `part` from memory. It is read from disk again on the next access.
     fn evict(&self, part: Range<usize>) {
         let _ = part;
     }
@@ -57,28 +56,27 @@ impl Image for Vec<u8> {
     }
 }
 
-/// States of a block. [`BAD`] and higher numbers say what is wrong; see [`Why`].
+/// Block states. Values from [`BAD`] up encode a [`Why`].
 const UNTOUCHED: u8 = 0;
 const GOOD: u8 = 1;
 const BAD: u8 = 2;
 
 /// An immutable image of all keys with their versions up to one revision.
 ///
-/// It takes about 200 bytes of memory and the first key for each block of 256 KiB, besides the page cache. Every
-/// method is O(log blocks + log keys of a block) unless its documentation says otherwise. It checks the blocks that
-/// were never read before, about 50 µs each.
+/// Besides the page cache, it needs about 200 bytes plus the first key per 256 KiB block. Methods
+/// are O(log blocks + log keys per block) unless stated otherwise. Verifying a block on first
+/// access takes about 50 µs.
 ///
-/// # Errors
-/// [`Corrupt`] from any method that reads a damaged block.
+/// Any method that reads a corrupt block returns [`Corrupt`].
 pub struct Base {
     at: Revision,
     blocks: Vec<BlockRef>,
     first_keys: FirstKeys,
-    /// For each block its file, in `files`.
+    /// Each block's index into `files`.
     file_of: Vec<u32>,
     files: Vec<Mapped>,
     states: Vec<AtomicU8>,
-    /// Live keys before each block; one more entry for all.
+    /// The number of live keys before each block, followed by the total.
     live_before: Vec<u64>,
     keys: u64,
     versions: u64,
@@ -88,7 +86,7 @@ pub struct Base {
     bad_reads: AtomicU64,
 }
 
-/// Four bytes of each block's first key, to search without reading most of the keys.
+/// A four-byte hint of each block's first key, so that a search rarely reads full keys.
 struct FirstKeys {
     /// Length of the common prefix of all first keys. The hints are the four bytes after it.
     skip: usize,
@@ -112,7 +110,7 @@ impl fmt::Debug for Base {
 }
 
 impl Base {
-    /// The image at revision `at` with these blocks, which must be in key order. Reads no block. O(blocks).
+    /// Opens the image at revision `at`. `blocks` must be in key order; none is read. O(blocks).
     ///
     /// # Errors
     /// [`Corrupt`] if a file is missing or too short, or if the blocks are not in order.
@@ -170,10 +168,10 @@ impl Base {
         }
     }
 
-    /// Blocks that are also in `before`, and were checked there, are not checked again. O(blocks).
+    /// Marks the blocks that were already verified in `before` as verified here. O(blocks).
     ///
-    /// `before` must be the image from which this one was built: so the keys of a reused block are below the next block
-    /// here, too.
+    /// This image must have been built from `before`. That guarantees that a reused block's keys
+    /// still sort before the next block.
     pub fn keep_checks(&mut self, before: &Base) {
         let checked = |number: &usize| before.states[*number].load(Ordering::Relaxed) == GOOD;
         // Files are mapped once, so a reused block is at the same address.
@@ -186,11 +184,10 @@ impl Base {
         }
     }
 
-    /// Checks `bytes`, which are those of a block as the disk has them. Readers need not check the block then. Returns
-    /// where its keys and values end.
+    /// Verifies `bytes`, a block's contents as read from disk, so that readers can skip the check.
+    /// Returns the offset at which its keys and values end.
     ///
-    /// # Errors
-    /// [`Corrupt`] if they are not what the row of the block says. The image itself is not condemned.
+    /// A failure is returned but not recorded as a fault of the image.
     pub fn approve(&self, number: usize, bytes: &[u8]) -> Result<usize, Corrupt> {
         let row = &self.blocks[number];
         let view = BlockView::check(bytes, row, self.end_of(number), self.at)
@@ -199,30 +196,30 @@ impl Base {
         Ok(view.heap_bytes())
     }
 
-    /// All keys of a block are below this one.
+    /// The exclusive upper bound of a block's keys.
     fn end_of(&self, number: usize) -> Option<&[u8]> {
         self.blocks.get(number + 1).map(|next| next.first_key.as_slice())
     }
 
-    /// The revision of the image: it contains everything that is visible at it, and no newer version.
+    /// The image's revision. It contains everything visible at that revision and nothing newer.
     #[must_use]
     pub fn at(&self) -> Revision {
         self.at
     }
 
-    /// The rows of all blocks, in key order.
+    /// The descriptors of all blocks, in key order.
     #[must_use]
     pub fn blocks(&self) -> &[BlockRef] {
         &self.blocks
     }
 
-    /// The number of keys, including those whose newest version is a tombstone.
+    /// The number of keys, including those whose latest version is a tombstone.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
     }
 
-    /// The number of keys whose newest version is a value.
+    /// The number of keys whose latest version is not a tombstone.
     #[must_use]
     pub fn live(&self) -> u64 {
         self.live_before.last().copied().unwrap_or(0)
@@ -240,37 +237,34 @@ impl Base {
         self.bytes
     }
 
-    /// Bytes of all blocks, without the gaps between them.
+    /// Total size of all blocks, excluding the gaps between them.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
     }
 
-    /// The first damaged block that was ever read.
+    /// The first corruption detected, if any.
     #[must_use]
     pub fn fault(&self) -> Option<Corrupt> {
         self.fault.get().cloned()
     }
 
-    /// How often a read has failed because of a damaged block. A caller compares this number before and after its
-    /// reads, to find out whether one of them may have failed.
+    /// The number of reads that failed on a corrupt block. Callers compare it before and after
+    /// their reads to detect a possible failure.
     #[must_use]
     pub fn bad_reads(&self) -> u64 {
         self.bad_reads.load(Ordering::Relaxed)
     }
 
-    /// Reports that block `number` is damaged on the disk. This is a fault as any other, but the block can still be
-    /// read as long as its mapped pages are sound.
-    ///
-    /// # Panics
-    /// If there is no such block.
+    /// Records that block `number` is corrupt on disk. The block stays readable as long as its
+    /// mapped pages are intact.
     pub fn condemn(&self, number: usize) {
         let _ = self.fault.set(corrupt(number, &self.blocks[number], Why::Checksum));
         self.bad_reads.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Reports that the disk cannot read the byte at `offset` of a file. Its block counts as damaged, and is not touched
-    /// any more. Must be called before anything reads the image.
+    /// Records that the disk cannot read `file` at `offset`. The containing block is treated as
+    /// corrupt and never accessed. Must be called before the image is first read.
     pub fn avoid(&self, file: u64, offset: usize) {
         let holds = |row: &BlockRef| row.file == file && row.part().contains(&offset);
         if let Some(number) = self.blocks.iter().position(holds) {
@@ -281,32 +275,29 @@ impl Base {
         }
     }
 
-    /// Checks a block, even if it was checked before.
-    ///
-    /// # Panics
-    /// If there is no such block.
+    /// Verifies a block, even if it was verified before.
     pub fn check_block(&self, number: usize) -> Result<(), Corrupt> {
         self.check(number).map(|_| ())
     }
 
-    /// Checks every block that can have a key of `range` and was not checked before.
+    /// Verifies every unverified block that may hold a key in `range`.
     pub fn touch(&self, range: &KeyRange) -> Result<(), Corrupt> {
         self.blocks_of(range).try_for_each(|number| self.view(number).map(|_| ()))
     }
 
-    /// Checks the block with the newest version of `key`, if it was not checked before.
+    /// Verifies the block that holds the latest version of `key`, unless it is already verified.
     pub fn touch_key(&self, key: &[u8]) -> Result<(), Corrupt> {
         self.block_of(key).map_or(Ok(()), |number| self.view(number).map(|_| ()))
     }
 
-    /// The newest version of `key`; it may be a tombstone.
+    /// The latest version of `key`; it may be a tombstone.
     pub fn newest(&self, key: &[u8]) -> Result<Option<VersionRef<'_>>, Corrupt> {
         let Some(number) = self.block_of(key) else { return Ok(None) };
         let view = self.view(number)?;
         Ok(view.find(key).ok().and_then(|k| view.newest(k)))
     }
 
-    /// The newest version of `key` up to `at`; it may be a tombstone.
+    /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<VersionRef<'_>>, Corrupt> {
         self.parts_of(key, |view, k| view.at(k, at))
     }
@@ -320,7 +311,7 @@ impl Base {
         self.parts_of(key, |view, k| view.version_at(k, position))
     }
 
-    /// The number of live keys before `key`. Reads one block at most.
+    /// The number of live keys before `key`. Reads at most one block.
     pub fn rank(&self, key: &[u8]) -> Result<u64, Corrupt> {
         let Some(number) = self.block_of(key) else { return Ok(0) };
         let before = self.live_before[number];
@@ -331,13 +322,13 @@ impl Base {
         Ok(before + view.live_before(view.lower_bound(key)))
     }
 
-    /// The keys of `range` in order, each with all its versions.
+    /// A cursor over the keys in `range`, each with all its versions.
     #[must_use]
     pub fn cursor(&self, range: &KeyRange) -> Cursor<'_> {
         Cursor::new(self, range)
     }
 
-    /// The versions of keys in `ranges` with revisions `from` through `through`, in the order of their positions,
+    /// The versions of keys in `ranges` with revisions in `from..=through`, in position order,
     /// including tombstones. The ranges must not overlap.
     #[must_use]
     pub fn history<'a>(
@@ -349,7 +340,7 @@ impl Base {
         self.history_from(ranges, (from, 0), through)
     }
 
-    /// As [`Base::history`], but can begin within a revision.
+    /// Like [`Base::history`], but can start in the middle of a revision.
     pub(super) fn history_from<'a>(
         &'a self,
         ranges: &[KeyRange],
@@ -359,13 +350,14 @@ impl Base {
         History::new(self, HistoryMerge::new(self, ranges, from, through))
     }
 
-    /// Continues a [`History`] of this base that was [paused](History::pause).
+    /// Resumes a [paused](History::pause) iterator. It must have been created on this base.
     #[must_use]
     pub fn resume(&self, merge: HistoryMerge) -> History<'_> {
         History::new(self, merge)
     }
 
-    /// Visits every key whose newest version has a lease, in key order. Reads only the blocks with such keys.
+    /// Visits every key whose latest version has a lease, in key order. Reads only blocks that
+    /// contain such keys.
     pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corrupt> {
         for number in 0..self.blocks.len() {
             if self.blocks[number].leased == 0 {
@@ -381,10 +373,11 @@ impl Base {
         Ok(())
     }
 
-    /// A block to read. It is checked if it was not checked before.
+    /// Returns a view of a block, verifying it on first access.
     #[inline]
     fn view(&self, number: usize) -> Result<BlockView<'_>, Corrupt> {
-        // Relaxed, because no other data depends on the state: a core that loads an old state checks the block again.
+        // Relaxed is enough: no other data depends on the state, and a core that loads a stale one
+        // just verifies the block again.
         match self.states[number].load(Ordering::Relaxed) {
             GOOD => Ok(BlockView::trusted(self.bytes_of(number), &self.blocks[number])),
             UNTOUCHED => self.check(number),
@@ -402,7 +395,7 @@ impl Base {
         self.will_read(number, 0);
         match BlockView::check(self.bytes_of(number), row, self.end_of(number), self.at) {
             Ok(view) => {
-                // A block that was damaged once stays damaged, since reads have already failed.
+                // A block once found corrupt stays corrupt, since reads of it have already failed.
                 let _ = self.states[number].compare_exchange(
                     UNTOUCHED,
                     GOOD,
@@ -431,29 +424,29 @@ impl Base {
         self.files[self.file_of[number] as usize].will_read(start + part.start..start + part.end);
     }
 
-    /// Frees the memory of the keys and values of a block. The columns by which they are found stay.
+    /// Evicts a block's keys and values from memory, but keeps its index columns.
     pub fn evict_entries(&self, number: usize) {
         let Ok(view) = self.view(number) else { return };
         let start = self.blocks[number].part().start;
         self.files[self.file_of[number] as usize].evict(start..start + view.heap_bytes());
     }
 
-    /// The bytes of a block, as they are in its file.
+    /// A block's raw bytes.
     #[must_use]
     pub fn bytes_of(&self, number: usize) -> &[u8] {
         let row = &self.blocks[number];
         let file = self.files[self.file_of[number] as usize].bytes();
-        // `open` has checked the bounds. If the file is shorter now, the block fails its check.
+        // `open` checked the bounds. If the file has shrunk since, the block fails verification.
         file.get(row.part()).unwrap_or_default()
     }
 
-    /// The only block that can have the newest version of `key`.
+    /// The only block that can hold the latest version of `key`.
     #[inline]
     fn block_of(&self, key: &[u8]) -> Option<usize> {
         self.first_keys.upper_bound(key, &self.blocks).checked_sub(1)
     }
 
-    /// The blocks that can have a key of `range`.
+    /// The blocks that may hold a key in `range`.
     fn blocks_of(&self, range: &KeyRange) -> std::ops::Range<usize> {
         if range.is_empty() {
             return 0..0;
@@ -468,12 +461,13 @@ impl Base {
         })
     }
 
-    /// Whether the block continues the versions of the last key of the block before.
+    /// Whether the block continues the previous block's key.
     fn continues(&self, number: usize) -> bool {
         number.checked_sub(1).is_some_and(|before| self.blocks[before].keys == 0)
     }
 
-    /// Calls `find` for the blocks with versions of `key`, the newest first, until it returns a version.
+    /// Calls `find` on the blocks that hold versions of `key`, latest first, until it returns
+    /// `Some`.
     fn parts_of<'a>(
         &'a self,
         key: &[u8],
@@ -498,7 +492,8 @@ impl FirstKeys {
             (Some(first), Some(last)) => shared(&first.first_key, &last.first_key),
             _ => 0,
         };
-        // If the rows are out of order, a key may be shorter than the prefix. `open` refuses them later.
+        // If the blocks are out of order, a key may be shorter than the prefix. `open` rejects that
+        // later.
         let hints = blocks.iter().map(|row| hint(row.first_key.get(skip..).unwrap_or(&[]), 0));
         FirstKeys { skip, hints: hints.collect() }
     }

@@ -1,7 +1,8 @@
-//! Builds the blocks of a checkpoint from sorted keys, or from the frozen layers and the older base.
+//! Builds a checkpoint's blocks, either from sorted keys or from the frozen layers and the old
+//! base.
 //!
-//! It decides where blocks begin and end, which versions are garbage, and which blocks of the older base are
-//! reused. All its input is immutable, so a build can take any time. The caller writes the files.
+//! The builder chooses block boundaries, drops garbage, and reuses unchanged blocks of the old
+//! base. Its input is immutable, so a build may take arbitrarily long. The caller writes the files.
 
 mod memory;
 mod merge;
@@ -22,22 +23,21 @@ use super::index::{hint, shared};
 use super::version::VersionRef;
 use crate::keys::Revision;
 
-/// About the size of a block: small enough to be checked in some 50 µs when it is first read, and large enough that
-/// the rows take little memory.
+/// Target block size: small enough to verify in about 50 µs on first access, and large enough that
+/// the descriptors need little memory.
 const BLOCK_BYTES: usize = 256 << 10;
-/// If the versions of one key take more than this, they get several blocks, since offsets in a block have 32 bits.
+/// A key whose versions exceed this size is split across blocks, because block offsets are 32-bit.
 const PART_BYTES: usize = 64 << 20;
 
 /// Stores finished blocks.
 pub trait Sink {
-    /// Why a block could not be stored.
     type Error: std::error::Error + 'static;
 
-    /// Stores the next block in key order. Returns the number of its file and its offset there.
+    /// Stores the next block in key order. Returns its file ID and offset.
     fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Self::Error>;
 
-    /// Whether the older image is larger than memory. Then its blocks are evicted when they were copied, so that they do
-    /// not displace what readers need.
+    /// Whether the old image is larger than memory. If so, its blocks are evicted after being
+    /// copied, so that they do not displace the readers' working set.
     fn lacks_memory(&self) -> bool {
         false
     }
@@ -45,8 +45,8 @@ pub trait Sink {
 
 /// Builds blocks from keys in ascending order.
 ///
-/// Blocks have about 256 KiB: usually between 160 and 320 KiB, less between reused blocks, and more if one key has
-/// more. All versions of a key are in one block, unless they take more than 64 MiB.
+/// Blocks target 256 KiB and are usually 160 to 320 KiB. They can be smaller between reused blocks,
+/// and larger if a single key is. A key's versions share one block unless they exceed 64 MiB.
 pub struct Builder<'s, S> {
     sink: &'s mut S,
     compacted: Revision,
@@ -64,27 +64,27 @@ pub(super) struct BlockSizes {
     pub(super) part: usize,
 }
 
-/// The columns of the next block.
+/// Buffered keys and versions that have not been written to a block yet.
 #[derive(Default)]
 struct OpenBlock {
     keys: Vec<OpenKey>,
     versions: Vec<VersionPlace>,
     heap: Vec<u8>,
-    /// Bytes of all keys in a block.
+    /// Encoded size of all buffered keys, in bytes.
     size: usize,
 }
 
 struct OpenKey {
-    /// Number of its first version.
+    /// Index of its first version.
     first: usize,
-    /// Bytes of the key and its versions in a block.
+    /// Encoded size of the key and its versions, in bytes.
     size: usize,
-    /// Whether the newest version is a value.
+    /// Whether the latest version is not a tombstone.
     live: bool,
     tally: Tally,
 }
 
-/// Whether the only key of a block has older versions in the block before, or newer ones in the next block.
+/// Whether a block's only key has older versions in the previous block, or newer ones in the next.
 #[derive(Clone, Copy, Default)]
 struct Ties {
     continues: bool,
@@ -92,7 +92,7 @@ struct Ties {
 }
 
 impl<'s, S: Sink> Builder<'s, S> {
-    /// A builder that removes the garbage of a compaction at `compacted`.
+    /// A builder that drops the versions made garbage by a compaction at `compacted`.
     pub fn new(sink: &'s mut S, compacted: Revision) -> Builder<'s, S> {
         Builder::with_sizes(sink, compacted, BlockSizes { block: BLOCK_BYTES, part: PART_BYTES })
     }
@@ -106,20 +106,17 @@ impl<'s, S: Sink> Builder<'s, S> {
         Builder { sink, compacted, sizes, open, rows, last: None, scratch: Vec::new() }
     }
 
-    /// Adds a key with its versions, the oldest first. If the last reused block has older versions of the key, adds the
-    /// versions after these.
-    ///
-    /// # Errors
-    /// Those of the sink.
+    /// Adds a key with its versions, oldest first. If the last reused block holds older versions of
+    /// the key, `versions` continue them.
     ///
     /// # Panics
-    /// If keys or versions do not ascend.
+    /// If keys or versions are not ascending.
     pub fn add(&mut self, key: &[u8], versions: &[VersionRef<'_>]) -> Result<(), S::Error> {
         let ascend = versions.windows(2).all(|two| two[0].position() < two[1].position());
-        assert!(ascend, "versions of a key ascend");
+        assert!(ascend, "a key's versions must be ascending");
         let continues = self.goes_on();
         if continues {
-            assert_eq!(self.last.as_deref(), Some(key), "the versions of a key are together");
+            assert_eq!(self.last.as_deref(), Some(key), "a key's versions must be contiguous");
         } else {
             self.step_to(key);
         }
@@ -141,13 +138,10 @@ impl<'s, S: Sink> Builder<'s, S> {
         Ok(())
     }
 
-    /// Adds a block of an older image, which is not copied.
-    ///
-    /// # Errors
-    /// Those of the sink, to which the keys that were added before are written.
+    /// Flushes the buffered keys, then adds a block of an older image by reference.
     ///
     /// # Panics
-    /// If the first key of the block is not above the last key.
+    /// If the block's first key is not greater than the last key added.
     pub fn reuse(&mut self, block: BlockRef) -> Result<(), S::Error> {
         self.flush()?;
         if !self.goes_on() {
@@ -157,15 +151,12 @@ impl<'s, S: Sink> Builder<'s, S> {
         Ok(())
     }
 
-    /// Whether the next block would be so small that it should get more keys.
+    /// Whether the buffered keys would form an undersized block.
     pub(super) fn is_small(&self) -> bool {
         self.open.size > 0 && self.open.size < self.sizes.block / 4
     }
 
-    /// Writes the last block and returns the rows of all blocks, in key order.
-    ///
-    /// # Errors
-    /// Those of the sink.
+    /// Writes the last block and returns all block descriptors, in key order.
     pub fn finish(mut self) -> Result<Vec<BlockRef>, S::Error> {
         self.flush()?;
         Ok(self.rows)
@@ -178,7 +169,7 @@ impl<'s, S: Sink> Builder<'s, S> {
 
     fn step_to(&mut self, key: &[u8]) {
         let ascends = self.last.as_deref().is_none_or(|last| last < key);
-        assert!(ascends, "{:?} after {:?}: keys ascend", key.escape_ascii(), self.last);
+        assert!(ascends, "{:?} after {:?}: keys must be ascending", key.escape_ascii(), self.last);
         let last = self.last.get_or_insert_default();
         last.clear();
         last.extend_from_slice(key);
@@ -187,7 +178,8 @@ impl<'s, S: Sink> Builder<'s, S> {
     fn flush(&mut self) -> Result<(), S::Error> {
         let block = self.sizes.block;
         while self.open.size > 0 {
-            // If the keys need a little more than one block, make two equal ones, and not a very small one.
+            // If the keys slightly exceed one block, split them evenly rather than leave a tiny
+            // remainder.
             let one = self.open.size <= block + block / 4;
             let limit = if one { self.open.size } else { block.min(self.open.size / 2) };
             self.emit(self.open.keys_for_block(limit, block / 4), Ties::default())?;
@@ -195,10 +187,10 @@ impl<'s, S: Sink> Builder<'s, S> {
         Ok(())
     }
 
-    /// Writes several blocks for one key.
+    /// Splits one key's versions across several blocks.
     fn add_parts(&mut self, key: &[u8], versions: &[VersionRef<'_>]) -> Result<(), S::Error> {
         self.flush()?;
-        // This depends on the oldest versions.
+        // `garbage_from` is determined by the key's oldest versions.
         let older = self.rows.last().filter(|row| row.keys == 0).map(|row| row.garbage_from);
         let garbage_from =
             older.unwrap_or_else(|| Tally::of(key, versions.iter().copied()).garbage_from);
@@ -210,20 +202,20 @@ impl<'s, S: Sink> Builder<'s, S> {
                 bytes <= self.sizes.part
             });
             let (part, rest) = left.split_at(fits.count().max(1));
-            let ties = Ties { continues: self.goes_on(), goes_on: !rest.is_empty() };
+            let continuation = Ties { continues: self.goes_on(), goes_on: !rest.is_empty() };
             self.open.push(key, part);
             let tally = &mut self.open.keys[0].tally;
-            *tally = if ties.goes_on { tally.part() } else { *tally };
+            *tally = if continuation.goes_on { tally.part() } else { *tally };
             tally.garbage_from = garbage_from;
-            self.emit(1, ties)?;
+            self.emit(1, continuation)?;
             left = rest;
         }
         Ok(())
     }
 
     /// Writes a block with the first `count` keys.
-    fn emit(&mut self, count: usize, ties: Ties) -> Result<(), S::Error> {
-        let block = self.open.block(count, ties);
+    fn emit(&mut self, count: usize, continuation: Ties) -> Result<(), S::Error> {
+        let block = self.open.block(count, continuation);
         let mut tally = Tally::default();
         self.open.keys[..count].iter().for_each(|key| tally.merge(&key.tally));
         let first_key = self.open.key(0).to_vec();
@@ -231,7 +223,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         self.scratch.clear();
         let bytes =
             rkyv::api::high::to_bytes_in::<_, Failure>(&block, std::mem::take(&mut self.scratch))
-                .expect("a block is far below the 2 GiB that an archive can be");
+                .expect("a block is far below the 2 GiB archive limit");
         let (file, offset) = self.sink.block(&bytes)?;
         self.rows.push(BlockRef {
             file,
@@ -253,8 +245,9 @@ impl<'s, S: Sink> Builder<'s, S> {
     }
 }
 
-/// The versions of a key that stay after a compaction at `compacted`: those at or above that revision, and the newest
-/// one below, if it is a value and the key has no version at exactly that revision.
+/// The versions of a key that survive a compaction at `compacted`: all at or above that revision,
+/// plus the latest one below it, unless that is a tombstone or is superseded at exactly
+/// `compacted`.
 fn kept<'v, 'a>(versions: &'v [VersionRef<'a>], compacted: Revision) -> &'v [VersionRef<'a>] {
     let older = versions.partition_point(|version| version.modified < compacted);
     let superseded = versions.get(older).is_some_and(|next| next.modified == compacted);
@@ -264,7 +257,7 @@ fn kept<'v, 'a>(versions: &'v [VersionRef<'a>], compacted: Revision) -> &'v [Ver
     }
 }
 
-/// The most bytes that a version takes, without its key.
+/// Upper bound on a version's encoded size, excluding its key.
 fn bytes_at_most(version: &VersionRef<'_>) -> usize {
     VERSION_COST + version.value.len()
 }
@@ -273,7 +266,7 @@ impl OpenBlock {
     fn push(&mut self, key: &[u8], versions: &[VersionRef<'_>]) {
         let (start, first) = (self.heap.len(), self.versions.len());
         for (number, version) in versions.iter().enumerate() {
-            let at = u32::try_from(self.heap.len()).expect("the keys of two blocks");
+            let at = u32::try_from(self.heap.len()).expect("the buffer holds about two blocks");
             self.versions.push(VersionPlace { modified: version.modified.0, sub: version.sub, at });
             if number == 0 {
                 push_key(key, &mut self.heap);
@@ -289,11 +282,11 @@ impl OpenBlock {
 
     fn key(&self, k: usize) -> &[u8] {
         let start = self.versions[self.keys[k].first].at as usize;
-        split_key(&self.heap[start..]).expect("an entry begins with its key").0
+        split_key(&self.heap[start..]).expect("an entry starts with its key").0
     }
 
-    /// How many keys to put into the next block, so that it has at most `limit` bytes. It can have more, if it would
-    /// otherwise have less than `least`.
+    /// How many keys go into the next block so that it has at most `limit` bytes. The limit is
+    /// exceeded if the block would otherwise be smaller than `least`.
     fn keys_for_block(&self, limit: usize, least: usize) -> usize {
         let (mut count, mut size) = (0, 0);
         for key in &self.keys {
@@ -315,7 +308,7 @@ impl OpenBlock {
     }
 
     /// A block of the first `count` keys.
-    fn block(&self, count: usize, ties: Ties) -> Block {
+    fn block(&self, count: usize, continuation: Ties) -> Block {
         let (versions, heap) = self.ends(count);
         let (keys, places) = (&self.keys[..count], &self.versions[..versions]);
         let skip = shared(self.key(0), self.key(count - 1));
@@ -326,18 +319,22 @@ impl OpenBlock {
         }
         let mut order: Vec<u32> = (0..versions as u32).collect();
         order.sort_unstable_by_key(|v| (places[*v as usize].modified, places[*v as usize].sub));
-        let alone = count == versions;
+        let is_single_version = count == versions;
         Block {
             heap: self.heap[..heap].to_vec(),
             order,
             live,
-            firsts: if alone { Vec::new() } else { keys.iter().map(|k| k.first as u32).collect() },
+            firsts: if is_single_version {
+                Vec::new()
+            } else {
+                keys.iter().map(|k| k.first as u32).collect()
+            },
             places: places.to_vec(),
             tops: tops(&hints),
             hints,
             skip: skip as u32,
-            goes_on: ties.goes_on,
-            continues: ties.continues,
+            goes_on: continuation.goes_on,
+            continues: continuation.continues,
         }
     }
 

@@ -1,5 +1,6 @@
-//! Removes versions: garbage below a compaction, in small steps, and versions of an epoch that has ended.
-//! The caller says how far garbage may be removed, since it knows which revisions are still being read.
+//! Removes versions: incremental garbage collection after a compaction, and rollback at the end of
+//! an epoch. The caller sets the collection bound, since it knows which revisions are still being
+//! read.
 
 use super::Store;
 use super::slots::SlotId;
@@ -8,8 +9,8 @@ use crate::keys::Revision;
 
 /// The progress of garbage collection.
 ///
-/// Keys that have a version before `next` were already collected: of their versions below `upto`, only the newest
-/// one is left, and only if it is live and the key has no version at `upto`.
+/// Every key with a version before `next` has been collected. Of its versions below `upto`, only
+/// the latest remains, and only if it is live and the key has no version at `upto`.
 #[derive(Default)]
 pub(super) struct Collected {
     upto: Revision,
@@ -23,13 +24,15 @@ impl Collected {
 }
 
 impl Store {
-    /// The revision of the last compaction; zero before the first one. Reads below it are not possible.
+    /// The revision of the last compaction, or zero if there was none. Reads below it are not
+    /// possible.
     #[must_use]
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
 
-    /// The revision up to which garbage was collected, or is being collected: versions below it may be missing.
+    /// The revision up to which garbage collection has run or is running. Versions below it may be
+    /// missing.
     #[must_use]
     pub fn collected(&self) -> Revision {
         self.collected.upto
@@ -40,16 +43,17 @@ impl Store {
         self.compacted = self.compacted.max(at);
     }
 
-    /// Removes garbage in about `budget` steps of a microsecond or less. Returns whether there is more.
+    /// Collects garbage for about `budget` steps of at most a microsecond each. Returns whether
+    /// more remains.
     ///
-    /// Garbage is removed up to `upto`, but not above the last compaction. Of each key's versions below that
-    /// revision, only the newest one stays, unless it is a tombstone. All versions of exactly that revision stay,
-    /// including tombstones, because a watch may begin there. Reads only versions that were written since the last
-    /// collection, not all keys.
+    /// Collects up to `upto`, capped at the last compaction. Of a key's versions below that
+    /// revision, only the latest is kept, unless it is a tombstone. All versions at exactly that
+    /// revision are kept, including tombstones, because a watch may start there. Only versions
+    /// written since the last collection are visited.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         let upto = upto.min(self.compacted);
         if upto > self.collected.upto {
-            // The versions at the old bound were all kept. Some of them are garbage now.
+            // All versions at the old bound were kept, and some of them are garbage now.
             self.collected.next = self.collected.next.min((self.collected.upto, 0));
             self.collected.upto = upto;
             self.base.measure(upto);
@@ -71,24 +75,25 @@ impl Store {
         }
     }
 
-    /// Removes all versions above `through`, as if they had never been installed.
+    /// Rolls back all versions above `through`.
     ///
     /// # Panics
-    /// If `through` is below the last collection, because versions are missing there.
+    /// If `through` is below the collection bound, where versions are missing.
     pub fn drop_above(&mut self, through: Revision) {
-        assert!(through >= self.collected.upto, "{through:?} is collected");
+        assert!(through >= self.collected.upto, "{through:?} is already garbage collected");
         assert!(through >= self.floor(), "{through:?} is below the frozen layer or the checkpoint");
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);
     }
 
-    /// Removes the garbage of one key, at most `most` versions. Returns how many, and whether that was all.
+    /// Removes up to `most` garbage versions of one key. Returns how many, and whether that was all
+    /// of them.
     pub(super) fn prune(&mut self, slot: SlotId, most: usize) -> (usize, bool) {
         let upto = self.collected.upto;
         let versions = &self.active.slots.get(slot).versions;
         let older = versions.before((upto, 0));
-        // All versions at `upto` stay: a watch may begin there, and there can be several, if a transaction has
-        // deleted the key and put it again.
+        // Keep all versions at `upto`, since a watch may start there. There can be several if a
+        // transaction deleted the key and put it again.
         let superseded = versions.before((upto.next(), 0)) > older;
         let newest = older.checked_sub(1).and_then(|at| versions.get(at)).map(Version::is_live);
         if superseded || newest.is_some() {
@@ -98,7 +103,7 @@ impl Store {
             None => return (0, true),
             Some(_) if superseded => older,
             Some(true) => older - 1,
-            // The tombstone must stay if the layers below have a value, which would be visible again.
+            // Keep the tombstone if it shadows a value in a lower layer.
             Some(false) if self.active.is_below(self.active.slots.key(slot)) => older - 1,
             Some(false) => older,
         };

@@ -1,6 +1,6 @@
-//! Counts the keys with a value over all layers.
+//! Counts live keys across all layers.
 //!
-//! The count is the sum over all layers of (keys with a value here − keys that had a value in the layers below).
+//! Each layer contributes its live keys minus those of its keys that are live in the layers below.
 
 use super::Store;
 use super::layer::Layer;
@@ -9,28 +9,30 @@ use super::version::Version;
 use crate::keys::{KeyRange, Revision};
 
 impl Store {
-    /// The number of keys of `range` that have a value at `at`; `None` counts the newest versions.
+    /// The number of keys in `range` that are live at `at` (`None` means latest).
     ///
-    /// O(log n + versions above `at`), or O(keys of the range), if that is less.
+    /// O(log n + versions above `at`) or O(keys in the range), whichever is less.
     #[must_use]
     pub fn count(&self, range: &KeyRange, at: Option<Revision>) -> usize {
         let at = at.unwrap_or(Revision::MAX);
         self.count_within(range, at, usize::MAX).expect("there is no limit")
     }
 
-    /// As [`Store::count`]; `None` if it would have to read more than about `steps_max` keys or versions.
+    /// Like [`Store::count`], but returns `None` rather than read more than about `steps_max` keys
+    /// or versions.
     #[must_use]
     pub fn count_within(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<usize> {
         if let Some(key) = range.as_single() {
             return Some(usize::from(self.get_at(key, at).is_some()));
         }
-        // It can be below zero only if a block is damaged, whose keys are not counted.
+        // The sum is negative only if a block is corrupt, since its keys are not counted.
         Some(usize::try_from(self.live_at(range, at, steps_max)?).unwrap_or(0))
     }
 
-    /// About how many keys [`Store::scan`] reads in `range`: at an old revision also those that had no value then.
+    /// Estimates how many keys [`Store::scan`] examines in `range`. At an old revision this
+    /// includes keys that were not live then.
     ///
-    /// O(log n) for the newest versions, O(keys of the range) for older ones.
+    /// O(log n) for the latest revision, O(keys in the range) for older ones.
     #[must_use]
     pub fn keys_read(&self, range: &KeyRange, at: Option<Revision>) -> usize {
         let Some(at) = at else { return self.count(range, None) };
@@ -38,7 +40,7 @@ impl Store {
         std::iter::from_fn(|| keys.next(at)).count()
     }
 
-    /// The number of keys whose newest version is a value.
+    /// The number of live keys.
     #[must_use]
     pub fn keys(&self) -> usize {
         self.count(&KeyRange::all(), None)
@@ -46,25 +48,24 @@ impl Store {
 
     fn live_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
         if at >= self.floor() {
-            let raised = self.active.raised_at(range, at, steps_max)?;
+            let raised = self.active.live_delta_at(range, at, steps_max)?;
             return Some(raised + self.live_in_lower_layers(range));
         }
         match self.frozen() {
             Some(frozen) if at >= self.base.at() => {
-                Some(frozen.raised_at(range, at, steps_max)? + self.base.live(range))
+                Some(frozen.live_delta_at(range, at, steps_max)? + self.base.live(range))
             }
             _ => self.base.live_at(range, at, steps_max),
         }
     }
 
-    /// The number of keys of `range` that have a value in the layers below the active one.
     fn live_in_lower_layers(&self, range: &KeyRange) -> i64 {
         self.frozen().map_or(0, |frozen| frozen.raised(range)) + self.base.live(range)
     }
 }
 
 impl Layer {
-    /// By how much this layer raises the number of keys of `range` with a value, compared with the layers below.
+    /// This layer's net contribution to the number of live keys in `range`.
     fn raised(&self, range: &KeyRange) -> i64 {
         let ranks = self.ranks(range);
         ranks.map_or(0, |(first, last)| {
@@ -72,9 +73,9 @@ impl Layer {
         })
     }
 
-    /// As [`Layer::raised`] at revision `at`, which must not be below the revisions of this layer. `None` if it takes
-    /// more than `steps_max` steps.
-    fn raised_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
+    /// Like [`Layer::raised`], at revision `at`, which must not be below this layer's revisions.
+    /// Returns `None` if that takes more than `steps_max` steps.
+    fn live_delta_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
         let newest = self.raised(range);
         if self.revisions.last().is_none_or(|(position, _)| position.0 <= at) {
             return Some(newest);
@@ -95,8 +96,8 @@ impl Layer {
         Some(live - i64::from(last.below - first.below))
     }
 
-    /// By how much the versions above `at` have raised the number of live keys in `range`; `None` if there are more
-    /// than `steps_max`.
+    /// The net change in live keys in `range` caused by the versions above `at`, or `None` if there
+    /// are more than `steps_max` of them.
     fn change_since(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
         let mut change = 0;
         let all = *range == KeyRange::all();
@@ -108,7 +109,7 @@ impl Layer {
             if !all && !range.contains(entry.key()) {
                 continue;
             }
-            // If a key has changed more than once, it is counted with its first version above `at`.
+            // Count a key only once, at its first version above `at`.
             let above = entry.versions.before((at.next(), 0));
             if entry.versions.get(above).map(Version::position) == Some(position) {
                 let before = above.checked_sub(1).and_then(|at| entry.versions.get(at));
@@ -119,8 +120,8 @@ impl Layer {
         Some(change)
     }
 
-    /// Whether `version` is a value. `None` means before the first version here: then whether the layers below have
-    /// one.
+    /// Whether `version` is live. `None` means before this layer's first version of `key`, and
+    /// defers to the layers below.
     fn is_live_at(&self, version: Option<&Version>, key: &[u8]) -> bool {
         version.map_or_else(|| self.is_below(key), Version::is_live)
     }

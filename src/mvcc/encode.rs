@@ -1,5 +1,5 @@
-//! Encodes a version as the protobuf message `mvccpb.KeyValue`, directly from the store, so that the value is
-//! copied only once.
+//! Encodes a version as an `mvccpb.KeyValue` straight from the store, so that the value is copied
+//! only once.
 
 use bytes::BufMut;
 use cored_proto::mvccpb::KeyValue;
@@ -8,7 +8,7 @@ use prost::encoding::encoded_len_varint;
 use super::VersionRef;
 use crate::keys::Revision;
 
-/// Field tags of `mvccpb.KeyValue`; zero and empty fields are left out, as protobuf does.
+/// Field tags of `mvccpb.KeyValue`. As usual in protobuf, zero and empty fields are omitted.
 const KEY: u8 = 1 << 3 | 2;
 const CREATE: u8 = 2 << 3;
 const MODIFIED: u8 = 3 << 3;
@@ -17,7 +17,6 @@ const VALUE: u8 = 5 << 3 | 2;
 const LEASE: u8 = 6 << 3;
 
 impl VersionRef<'_> {
-    /// The message, not encoded.
     #[must_use]
     pub fn to_kv(&self) -> KeyValue {
         KeyValue {
@@ -50,30 +49,30 @@ impl VersionRef<'_> {
     /// Writes the encoded message.
     #[inline]
     pub fn put_kv(&self, out: &mut impl BufMut) {
-        self.put_behind(Small::default(), out);
+        self.put_after(Small::default(), out);
     }
 
-    /// Writes the message, `len` bytes, as field `tag` of a larger one.
+    /// Writes the message, whose length is `len`, as field `tag` of an enclosing message.
     #[inline]
     pub fn put_field(&self, tag: u8, len: usize, out: &mut impl BufMut) {
-        let mut small = Small::default();
-        small.length(tag, len);
-        self.put_behind(small, out);
+        let mut fields = Small::default();
+        fields.length(tag, len);
+        self.put_after(fields, out);
     }
 
     #[inline]
-    fn put_behind(&self, mut small: Small, out: &mut impl BufMut) {
-        small.put_bytes(KEY, self.key, out);
-        small.number(CREATE, self.create.0);
-        small.number(MODIFIED, self.modified.0);
-        small.number(VERSION, self.version);
-        small.put_bytes(VALUE, self.value, out);
-        small.number(LEASE, self.lease.0);
-        small.put(out);
+    fn put_after(&self, mut fields: Small, out: &mut impl BufMut) {
+        fields.put_bytes(KEY, self.key, out);
+        fields.number(CREATE, self.create.0);
+        fields.number(MODIFIED, self.modified.0);
+        fields.number(VERSION, self.version);
+        fields.put_bytes(VALUE, self.value, out);
+        fields.number(LEASE, self.lease.0);
+        fields.put(out);
     }
 
-    /// Writes the value that etcd's backend stores for this version: the message, which for a tombstone has only
-    /// the key.
+    /// Writes the value that etcd's backend stores for this version. A tombstone's has only the
+    /// key.
     pub fn put_value(&self, out: &mut impl BufMut) {
         self.as_stored().put_kv(out);
     }
@@ -90,20 +89,21 @@ impl VersionRef<'_> {
     }
 }
 
-/// Collects short fields to write them together, because each write to a growing buffer checks its capacity.
+/// Batches short fields into one write, because every write to a growable buffer checks its
+/// capacity.
 struct Small {
-    bytes: [u8; SMALL_BYTES],
+    bytes: [u8; FIELD_BUFFER_BYTES],
     len: usize,
 }
 
-/// Between two fields of bytes there are at most three numbers, and tag and length of the next field: each has at
-/// most eleven bytes.
-const SMALL_BYTES: usize = 4 * 11;
+/// At most three integer fields and one tag with length lie between two byte fields. Each takes at
+/// most 11 bytes.
+const FIELD_BUFFER_BYTES: usize = 4 * 11;
 
 impl Default for Small {
     #[inline]
     fn default() -> Small {
-        Small { bytes: [0; SMALL_BYTES], len: 0 }
+        Small { bytes: [0; FIELD_BUFFER_BYTES], len: 0 }
     }
 }
 
@@ -161,9 +161,9 @@ mod tests {
     use super::*;
     use crate::keys::LeaseId;
 
-    /// Compares the longest numbers and empty fields with the message that prost encodes.
+    /// Covers maximum-length varints and empty fields.
     #[test]
-    fn it_is_the_message_that_prost_writes() {
+    fn the_encoding_matches_prost() {
         for n in [0, 1, 127, 128, i64::MAX, -1] {
             for (key, value) in [(&b"k"[..], &b""[..]), (b"", b"v"), (b"key", &[7; 300])] {
                 let (create, modified) = (Revision(n), Revision(n));

@@ -1,5 +1,5 @@
-//! Freezes the active layer for a checkpoint, and replaces the frozen layer by the new checkpoint. Also has the
-//! functions with which a shard checks and reads its checkpoint.
+//! A store's side of checkpointing: freezing the active layer, swapping in the new checkpoint, and
+//! verifying the blocks of the base.
 //!
 //! ```text
 //! freeze at R   active          →  frozen up to R, active above
@@ -13,13 +13,12 @@ use super::base::{Base, Corrupt};
 use super::layer::Layer;
 use crate::keys::{KeyRange, LeaseId, Revision};
 
-/// The data that a checkpoint has replaced. To drop the last reference frees much memory, which takes time: about
-/// 30 µs per MiB of a large checkpoint.
+/// The data that a new checkpoint replaced. Dropping the last reference is slow: about 30 µs per
+/// MiB for a large checkpoint.
 #[derive(Debug)]
 pub struct Replaced {
-    /// The frozen layer.
     pub layer: Arc<Layer>,
-    /// The checkpoint before.
+    /// The previous checkpoint.
     pub base: Option<Arc<Base>>,
 }
 
@@ -31,15 +30,15 @@ pub(super) struct Frozen {
 }
 
 impl Store {
-    /// Freezes all versions up to `at`: they are in the [frozen](Store::frozen) layer and never change again.
-    /// Newer versions move to a new active layer. O(versions above `at`).
+    /// Moves all versions up to `at` into the immutable [frozen](Store::frozen) layer, and newer
+    /// ones into a new active layer. O(versions above `at`).
     ///
     /// # Panics
-    /// If there is a frozen layer already, or if `at` is below the last collection or checkpoint, so that
-    /// versions are missing at `at`.
+    /// If there already is a frozen layer, or if `at` is below the collection bound or the last
+    /// checkpoint.
     pub fn freeze(&mut self, at: Revision) {
         assert!(self.frozen.is_none(), "one checkpoint at a time");
-        assert!(at >= self.collected(), "{at:?} is collected");
+        assert!(at >= self.collected(), "{at:?} is already garbage collected");
         assert!(at >= self.floor(), "{at:?} is below the last checkpoint");
         let mut above = Vec::new();
         while let Some(popped) = self.active.pop_above(at) {
@@ -60,23 +59,21 @@ impl Store {
         self.frozen.as_ref().map(|frozen| &frozen.layer)
     }
 
-    /// Replaces the frozen layer and the old base by the checkpoint that was built from them, and returns both.
+    /// Replaces the frozen layer and the old base with the checkpoint built from them, and returns
+    /// both.
     ///
     /// # Panics
-    /// If no layer was frozen at the revision of the checkpoint.
+    /// If no layer was frozen at the checkpoint's revision.
     pub fn swap(&mut self, base: Arc<Base>) -> Replaced {
         let Frozen { layer, at } = self.frozen.take().expect("a layer was frozen");
         assert_eq!(at, base.at(), "the checkpoint has the revision of the frozen layer");
-        // The store may get keys later that only the checkpoint has.
+        // The store may later take ownership of keys that exist only in the checkpoint.
         self.highest = self.highest.max(at);
         let before = self.base.set(base, self.collected.upto());
         Replaced { layer, base: before }
     }
 
-    /// Sets the checkpoint with which the store begins.
-    ///
-    /// # Panics
-    /// If the store has versions already.
+    /// Sets the initial checkpoint. The store must be empty.
     pub fn set_base(&mut self, base: Arc<Base>) {
         let empty = self.active.versions() == 0 && self.frozen.is_none();
         assert!(empty, "the store has versions already");
@@ -84,32 +81,27 @@ impl Store {
         self.base.set(base, self.collected.upto());
     }
 
-    /// The checkpoint, if there is one.
     #[must_use]
     pub fn base(&self) -> Option<&Arc<Base>> {
         self.base.get()
     }
 
-    /// Sets which keys the store owns; it reads no others from the base. At first it owns all keys.
+    /// Sets the key ranges that the store owns, and may read from the base. Initially it owns all
+    /// keys.
     ///
     /// A key must be owned before its first version is added. The ranges must not overlap.
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.base.own(ranges, self.collected.upto());
     }
 
-    /// Visits every key of the base whose newest version there has a lease. Reads only the blocks with such keys.
-    ///
-    /// # Errors
-    /// [`Corrupt`] for the first of these blocks that is damaged.
+    /// Visits every key whose latest version in the base has a lease. Reads only blocks that
+    /// contain such keys.
     pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corrupt> {
         self.base.leased(visit)
     }
 
-    /// Checks all blocks of the base that an operation on the newest versions of `range` could read, so that the
-    /// operation itself cannot fail.
-    ///
-    /// # Errors
-    /// [`Corrupt`] for the first damaged block.
+    /// Verifies every base block that an operation on the latest versions in `range` could read, so
+    /// that the operation itself cannot fail.
     pub fn touch(&self, range: &KeyRange) -> Result<(), Corrupt> {
         match range.as_single() {
             Some(key) if self.active.find(key).is_some() => Ok(()),
@@ -117,17 +109,14 @@ impl Store {
         }
     }
 
-    /// The first damaged block that any store of the member has read. Its keys are missing from all answers since
-    /// then.
+    /// The first corrupt block that any of the member's stores has read. Its keys are missing from
+    /// all later results.
     #[must_use]
     pub fn fault(&self) -> Option<Corrupt> {
         self.base.get()?.fault()
     }
 
-    /// Checks that the newest version of `key` can be read.
-    ///
-    /// # Errors
-    /// [`Corrupt`] if it is in a damaged block of the checkpoint.
+    /// Checks that the latest version of `key` is not in a corrupt block.
     pub fn touch_key(&self, key: &[u8]) -> Result<(), Corrupt> {
         match self.base.get() {
             Some(base) if self.active.find(key).is_none() => base.touch_key(key),
@@ -135,7 +124,7 @@ impl Store {
         }
     }
 
-    /// How often any store of the member has tried to read a damaged block.
+    /// The number of attempts to read a corrupt block, across all of the member's stores.
     #[must_use]
     pub fn bad_reads(&self) -> u64 {
         self.base.get().map_or(0, |base| base.bad_reads())

@@ -1,4 +1,4 @@
-//! The HashKV digest, equal to etcd's on equal histories.
+//! The HashKV digest, which matches etcd's for the same history. It covers these bytes:
 //!
 //! ```text
 //! "key"                                  once
@@ -6,21 +6,21 @@
 //! '_'
 //! sub   u64 big-endian
 //! 't'                                    tombstones only
-//! mvccpb.KeyValue                        of a tombstone only the key
+//! mvccpb.KeyValue                        only the key for a tombstone
 //! ```
 //!
-//! A store returns the records of its own keys. The engine merges those of all shards by position.
+//! Each store yields the records for its own keys, and the engine merges all shards by position.
 
 use super::base::HistoryMerge;
 use super::{Position, Store, VersionRef};
 use crate::keys::{KeyRange, Revision};
 
-/// Length of a key in etcd's backend, without the mark of a tombstone.
+/// Length of a key in etcd's backend, excluding the tombstone marker.
 pub const REVISION_KEY_BYTES: usize = 17;
-/// The mark of a tombstone.
+/// The suffix that marks a tombstone's key.
 pub const TOMBSTONE: u8 = b't';
 
-/// CRC-32C over the records of [`Store::hash_records`], of all shards in the order of their positions.
+/// CRC-32C over all shards' [`Store::hash_records`], in position order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Digest(u32);
 
@@ -31,25 +31,23 @@ impl Default for Digest {
 }
 
 impl Digest {
-    /// The digest of an empty member.
     #[must_use]
     pub fn new() -> Digest {
         Digest(crc32c::crc32c(b"key"))
     }
 
-    /// Adds a record.
     pub fn add(&mut self, record: &[u8]) {
         self.0 = crc32c::crc32c_append(self.0, record);
     }
 
-    /// What HashKV answers.
+    /// The hash that HashKV returns.
     #[must_use]
     pub fn value(self) -> u32 {
         self.0
     }
 }
 
-/// The parameters and the progress of a digest of one store.
+/// The parameters and progress of an incremental pass over one store.
 #[derive(Debug)]
 pub struct HashWalk {
     /// The next position.
@@ -57,37 +55,39 @@ pub struct HashWalk {
     through: Revision,
     kept_at: Revision,
     compacted: Revision,
-    /// The position in the base, if reading it has begun.
+    /// The iterator state in the base, once reading it has started.
     base: Option<HistoryMerge>,
 }
 
 impl HashWalk {
     /// A digest of revisions up to `through`, as HashKV computes it.
     ///
-    /// Of versions up to `compacted`, only those are included that are live and the newest of their key at `kept_at`,
-    /// the revision of the request. So the digest is the same before, during and after garbage collection. As in
-    /// etcd there is one exception: if no key of the member has a value at that revision, all versions that a
-    /// compaction keeps are included; then `kept_at` must be `compacted`.
+    /// A version at or below `compacted` is included only if it is its key's live version at
+    /// `kept_at`, the request's revision. This makes the digest independent of garbage collection
+    /// progress.
+    ///
+    /// There is one exception, as in etcd: if the member has no live key at that revision, all
+    /// versions that survive compaction are included. The caller must then pass `compacted` as
+    /// `kept_at`.
     #[must_use]
     pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
         HashWalk { from: (Revision::FIRST, 0), through, kept_at, compacted, base: None }
     }
 
-    /// All records before this position were returned.
+    /// All records before this position have been returned.
     #[must_use]
     pub fn next(&self) -> Position {
         self.from
     }
 
-    /// Must be called when the store has got another base or other ranges.
+    /// Must be called when the store's base or owned ranges change.
     pub fn base_changed(&mut self) {
         self.base = None;
     }
 }
 
 impl Store {
-    /// Continues a digest: passes the next records to `each` in order. Reads `versions_max` versions, unless fewer
-    /// are left.
+    /// Reads up to `versions_max` more versions, and passes their records to `each` in order.
     pub fn hash_records(
         &self,
         walk: &mut HashWalk,
@@ -116,7 +116,7 @@ impl Store {
             && let Some(mut history) = self.base.walk(walk.base.take(), from, through)
         {
             while let Some(version) = history.peek() {
-                // Skip damaged blocks. The caller finds them with `Store::bad_reads`.
+                // Skip corrupt blocks. The caller detects them with `Store::bad_reads`.
                 let Ok(version) = version else { continue };
                 all = take(version);
                 if !all {
@@ -133,14 +133,14 @@ impl Store {
     }
 }
 
-/// The record of a version: its key in etcd's backend, then its value there.
+/// Appends a version's record: its key and value as stored in etcd's backend.
 pub fn push_record(version: &VersionRef<'_>, out: &mut Vec<u8>) {
     let (key, len) = revision_key(version.position(), version.is_tombstone());
     out.extend_from_slice(&key[..len]);
     version.put_value(out);
 }
 
-/// The key of a version in etcd's backend, and its length: that of a tombstone has one more byte.
+/// A version's key in etcd's backend, and its length, which is one greater for a tombstone.
 #[must_use]
 pub fn revision_key(at: Position, tombstone: bool) -> ([u8; REVISION_KEY_BYTES + 1], usize) {
     let mut key = [TOMBSTONE; REVISION_KEY_BYTES + 1];

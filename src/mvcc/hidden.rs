@@ -1,18 +1,17 @@
-//! How many bytes the keys of a layer hide in the layers below, by slot.
+//! Tracks, per slot, the size of the lower-layer value that a layer's key shadows.
 
 use super::slots::SlotId;
 use super::version::block_bytes;
 
-/// Slots in a chunk. Chunks never move.
+/// Slots per chunk. Chunks are never reallocated.
 const CHUNK_SLOTS: usize = 1024;
 
-/// Sizes of the hidden values.
 pub(super) struct HiddenBytes {
     chunks: Vec<Box<[HiddenValue; CHUNK_SLOTS]>>,
     garbage_bytes: usize,
 }
 
-/// The value that one key hides; zero bytes if there is none.
+/// The value that one key shadows; zero bytes if there is none.
 #[derive(Clone, Copy, Default)]
 struct HiddenValue {
     bytes: u32,
@@ -25,18 +24,18 @@ impl HiddenBytes {
         HiddenBytes { chunks: Vec::new(), garbage_bytes: 0 }
     }
 
-    /// The hidden bytes that no reader can see any more.
+    /// Total size of the shadowed values that no reader can see any more.
     pub(super) fn garbage_bytes(&self) -> usize {
         self.garbage_bytes
     }
 
-    /// Key and value bytes that the key of a slot hides.
+    /// Key and value bytes shadowed by the slot's key.
     pub(super) fn get(&self, slot: SlotId) -> usize {
         let chunk = self.chunks.get(slot as usize / CHUNK_SLOTS);
         chunk.map_or(0, |chunk| chunk[slot as usize % CHUNK_SLOTS].bytes as usize)
     }
 
-    /// Notes that the new key of a slot hides `bytes` bytes.
+    /// Records that the slot's new key shadows `bytes` bytes.
     pub(super) fn insert(&mut self, slot: SlotId, bytes: usize) {
         let (chunk, at) = (slot as usize / CHUNK_SLOTS, slot as usize % CHUNK_SLOTS);
         while self.chunks.len() <= chunk {
@@ -46,7 +45,6 @@ impl HiddenBytes {
         self.chunks[chunk][at] = HiddenValue { bytes, is_garbage: false };
     }
 
-    /// Notes that the key of a slot was removed.
     pub(super) fn remove(&mut self, slot: SlotId) {
         if let Some(value) = self.get_mut(slot) {
             let was = std::mem::take(value);
@@ -56,7 +54,7 @@ impl HiddenBytes {
         }
     }
 
-    /// Notes that the value which the key of a slot hides is garbage.
+    /// Marks the value shadowed by the slot's key as garbage.
     pub(super) fn set_garbage(&mut self, slot: SlotId) {
         if let Some(value) = self.get_mut(slot)
             && !value.is_garbage
@@ -66,7 +64,7 @@ impl HiddenBytes {
         }
     }
 
-    /// Memory of this table.
+    /// This table's memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.chunks.len() * block_bytes(size_of::<[HiddenValue; CHUNK_SLOTS]>())
     }

@@ -1,4 +1,4 @@
-//! Reads the versions of a range, including tombstones, in the order in which they were written.
+//! Reads the versions in a key range in write order, including tombstones.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -9,17 +9,19 @@ use super::version::Position;
 use super::{Store, Version, VersionRef};
 use crate::keys::{KeyRange, Revision};
 
-/// For more keys than this, the revision index is used: a merge must first read all the keys.
+/// Above this many keys the revision index is always used, because a merge must first read every
+/// key.
 const MERGE_KEYS_MAX: usize = 1024;
-/// To find a key's first version costs as much as to read this many versions by the revision index.
+/// The cost of finding a key's first version, in units of one revision index step.
 const KEY_COST: usize = 4;
 
 impl Store {
-    /// Visits the versions of `range` with revisions `from` through `through` in the order of their positions,
+    /// Visits the versions in `range` with revisions in `from..=through`, in position order and
     /// including tombstones, until `each` returns false.
     ///
-    /// Reads the revision index, or merges the versions of all keys in the range, whichever is faster. For one key,
-    /// the cost is O(log n + versions visited). Below [`Store::compacted`], versions are missing.
+    /// Either scans the revision index or merges the keys' version lists, whichever is cheaper.
+    /// O(log n + versions visited) for a single key. Versions below [`Store::compacted`] may be
+    /// missing.
     pub fn history(
         &self,
         range: &KeyRange,
@@ -30,8 +32,9 @@ impl Store {
         self.history_some(range, (from, 0), through, usize::MAX, each);
     }
 
-    /// As [`Store::history`], but can begin within a revision, and skips at most `skipped_max` versions of other keys in each
-    /// layer. Returns the position of the first version that `each` has not accepted; `None` if there is none.
+    /// Like [`Store::history`], but can start in the middle of a revision, and skips at most
+    /// `skipped_max` versions of other keys per layer. Returns the position to resume from, or
+    /// `None` when done.
     pub fn history_some(
         &self,
         range: &KeyRange,
@@ -53,7 +56,7 @@ impl Store {
         self.history_in_memory(range, from, through, skipped_max, each)
     }
 
-    /// As [`Store::history_some`], without the base.
+    /// Like [`Store::history_some`], but ignores the base.
     pub(super) fn history_in_memory(
         &self,
         range: &KeyRange,
@@ -69,7 +72,7 @@ impl Store {
 }
 
 impl Layer {
-    /// As [`Store::history_some`], for this layer only.
+    /// Like [`Store::history_some`], for this layer only.
     fn history(
         &self,
         range: &KeyRange,
@@ -140,7 +143,7 @@ impl Layer {
         });
         while let Some(Reverse((position, slot, at))) = next.pop() {
             let entry = self.slots.get(slot);
-            let version = entry.versions.get(at).expect("just seen");
+            let version = entry.versions.get(at).expect("the heap holds valid indexes");
             if !each(version.view(entry.key())) {
                 return Some(position);
             }

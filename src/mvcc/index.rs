@@ -1,8 +1,8 @@
-//! The key index of a layer: slots in the order of their keys. It can also count the keys, and the live keys,
-//! before any key.
+//! A layer's key index: its slots in key order. Also supports rank queries, which count the keys
+//! and live keys before a given key.
 //!
-//! A B+-tree over four-byte slot numbers. It contains only short hints of the keys ([`node_keys`]). The keys
-//! themselves are in [`Slots`], which the caller passes to each method.
+//! It is a B+ tree of four-byte slot IDs that stores only short key hints ([`node_keys`]). The keys
+//! themselves live in [`Slots`], which the caller passes to each method.
 
 mod cursor;
 mod leaf;
@@ -18,36 +18,35 @@ pub(super) use node_keys::{hint, shared};
 
 use super::slots::{SlotId, Slots};
 
-/// A node with fewer entries is joined with the next or previous one, if both together have at most
-/// [`JOINED_MAX`].
+/// A node with fewer entries is merged with a sibling, if the result has at most [`JOINED_MAX`].
 const SMALL: usize = 32;
-/// Less than a full node, so that a joined node does not split at the next insert.
+/// Less than a full node, so that a merged node does not split on the next insert.
 const JOINED_MAX: usize = 96;
 
-/// Keys in order. Find, insert, remove and rank are O(log n). A key takes 8 bytes in a full leaf, and about
-/// 12 if keys are inserted in random order.
+/// Find, insert, remove and rank are O(log n). A key takes 8 bytes in a full leaf, and about 12
+/// with random insertion order.
 pub(super) struct Index {
     root: Node,
     sum: Sum,
     nodes: usize,
 }
 
-/// The number of keys in a part of the index.
+/// Key counts for part of the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Sum {
     pub(super) keys: u32,
-    /// Keys whose newest version is a value.
+    /// Keys whose latest version is not a tombstone.
     pub(super) live: u32,
-    /// Keys that have a value in the layers below this one.
+    /// Keys that are live in the layers below.
     pub(super) below: u32,
 }
 
-/// The properties of a key that the index counts.
+/// The per-key flags that the index counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Bits {
-    /// The newest version is a value.
+    /// The latest version is not a tombstone.
     pub(super) live: bool,
-    /// The key has a value in the layers below this one. Scans rely on it: it must not be set for a key without one.
+    /// The key is live in the layers below. Scans rely on this never being a false positive.
     pub(super) below: bool,
 }
 
@@ -56,7 +55,7 @@ enum Node {
     Inner(Box<Inner>),
 }
 
-/// Children in order, each with its first key and its numbers of keys; at least one.
+/// An inner node: one or more children in order, each with its first key and its key counts.
 struct Inner {
     keys: NodeKeys,
     sums: Vec<Sum>,
@@ -66,7 +65,7 @@ struct Inner {
 /// Nodes are usually more than a quarter full, so 2^32 keys need about six levels.
 const HEIGHT_MAX: usize = 12;
 
-/// Where to insert a key that is not in the index: the child in each node from the root on, then the entry in
+/// Where to insert a missing key: the child index at each level from the root, then the entry in
 /// the leaf. Valid until the index changes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InsertPath {
@@ -75,14 +74,14 @@ pub(super) struct InsertPath {
 
 const _: () = assert!(FANOUT <= u8::MAX as usize, "a step is a byte");
 
-/// The path to the last key that was searched. The search for a key near it can start there (finger search).
+/// The path of the previous search, from which a search for a nearby key can start (finger search).
 pub(super) struct Finger {
     path: InsertPath,
-    /// Per level the first key after the node there, if there is one.
+    /// For each level, the first key after the path's node, if any.
     ends: [Option<SlotId>; HEIGHT_MAX],
     /// The level of the leaf.
     level: usize,
-    /// The number of nodes in the index at that time.
+    /// The index's node count at the time of the search.
     nodes: usize,
 }
 
@@ -97,10 +96,10 @@ impl Default for Finger {
     }
 }
 
-/// What insertions and removals need besides the key.
+/// Context for inserts and removals.
 struct TreeUpdate<'a> {
     slots: &'a Slots,
-    /// The number of nodes in the tree, which they update.
+    /// The tree's node count.
     nodes: &'a mut usize,
 }
 
@@ -108,9 +107,9 @@ struct TreeUpdate<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Visit<'a> {
     pub(super) slots: &'a Slots,
-    /// The end of the range, exclusive.
+    /// Exclusive end of the range.
     pub(super) end: Option<&'a [u8]>,
-    /// Skips keys that have no value, neither here nor in the layers below.
+    /// Skip keys that are live neither here nor in the layers below.
     pub(super) relevant_only: bool,
 }
 
@@ -123,7 +122,7 @@ impl Index {
         self.sum
     }
 
-    /// Memory of the tree. Inner nodes are counted as leaves, since there are few of them.
+    /// The tree's memory usage. Inner nodes are few, so they are simply counted as leaves.
     pub(super) fn bytes(&self) -> usize {
         self.nodes * (size_of::<Leaf>() + 16)
     }
@@ -141,14 +140,15 @@ impl Index {
         }
     }
 
-    /// The slot of a key, or where to insert it.
+    /// Returns the key's slot, or `Err` with where to insert it.
     #[inline]
     pub(super) fn locate(&self, key: &[u8], slots: &Slots) -> Result<SlotId, InsertPath> {
         self.locate_after(&mut Finger::default(), key, slots)
     }
 
-    /// As [`Index::locate`], for a key that is not below the last one that was searched with `finger`. Faster if it
-    /// is near that one. Between the two calls, keys may be inserted, but not removed.
+    /// Like [`Index::locate`], but faster for a key near the previous one searched with `finger`.
+    /// `key` must not be less than that key. Keys may be inserted between the two calls, but not
+    /// removed.
     #[inline]
     pub(super) fn locate_after(
         &self,
@@ -157,7 +157,7 @@ impl Index {
         slots: &Slots,
     ) -> Result<SlotId, InsertPath> {
         let Finger { path, ends, level, nodes } = finger;
-        // If the number of nodes has changed, a node was split, and the path may be wrong.
+        // A different node count means that a node was split and the path may be stale.
         let mut known = if *nodes == self.nodes { *level } else { 0 };
         *nodes = self.nodes;
         while known > 0 && ends[known].is_some_and(|end| slots.key(end) <= key) {
@@ -189,10 +189,10 @@ impl Index {
                 }
             }
         }
-        unreachable!("an index has fewer levels")
+        unreachable!("the index is deeper than HEIGHT_MAX")
     }
 
-    /// Inserts the key of `slot` at `path`, which [`Index::locate`] has returned just before.
+    /// Inserts the key of `slot` at `path`, which must be fresh from [`Index::locate`].
     pub(super) fn insert(&mut self, path: &InsertPath, slot: SlotId, bits: Bits, slots: &Slots) {
         let mut change = TreeUpdate { slots, nodes: &mut self.nodes };
         if let Some(upper) = self.root.insert(&path.steps, slot, bits, &mut change) {
@@ -206,7 +206,7 @@ impl Index {
         self.sum.add(bits.sum());
     }
 
-    /// Removes a key, which must be in the index, and returns its bits. Its slot must not be freed before.
+    /// Removes an existing key and returns its flags. Its slot must still be allocated.
     pub(super) fn remove(&mut self, key: &[u8], slots: &Slots) -> Bits {
         let mut change = TreeUpdate { slots, nodes: &mut self.nodes };
         let bits = self.root.remove(key, &mut change);
@@ -215,7 +215,7 @@ impl Index {
         bits
     }
 
-    /// Replaces a root with only one child by that child, and one without children by an empty leaf.
+    /// Collapses a root with a single child, and replaces a childless root with an empty leaf.
     fn lower_root(&mut self) {
         while let Node::Inner(inner) = &mut self.root
             && inner.children.len() <= 1
@@ -230,7 +230,7 @@ impl Index {
         }
     }
 
-    /// Whether a key of the index has a value in the layers below.
+    /// Whether `key`, which must be in the index, is live in the layers below.
     pub(super) fn is_below(&self, key: &[u8], slots: &Slots) -> bool {
         if self.sum.below == 0 {
             return false;
@@ -240,7 +240,7 @@ impl Index {
             match node {
                 Node::Leaf(leaf) => {
                     return leaf
-                        .bits(leaf.keys.find(key, slots).expect("a key of the index"))
+                        .bits(leaf.keys.find(key, slots).expect("the key is in the index"))
                         .below;
                 }
                 Node::Inner(inner) => node = &inner.children[inner.child(key, slots)],
@@ -248,13 +248,13 @@ impl Index {
         }
     }
 
-    /// Sets whether a key of the index has a value.
+    /// Flips an existing key's live flag to `live`.
     pub(super) fn set_live(&mut self, key: &[u8], live: bool, slots: &Slots) {
         self.root.set_live(key, live, slots);
         self.sum.live = if live { self.sum.live + 1 } else { self.sum.live - 1 };
     }
 
-    /// The number of keys before `key`, which need not be in the index.
+    /// Counts the keys before `key`, which need not be in the index.
     pub(super) fn rank(&self, key: &[u8], slots: &Slots) -> Sum {
         let mut sum = Sum::default();
         let mut node = &self.root;
@@ -273,7 +273,7 @@ impl Index {
         }
     }
 
-    /// Visits the slots of the keys from `start` on, in order, until `each` returns false.
+    /// Visits the slots in key order from `start`, until `each` returns false.
     pub(super) fn visit(
         &self,
         start: &[u8],
@@ -291,7 +291,7 @@ impl Sum {
         self.below += other.below;
     }
 
-    /// Whether no key has a value, neither here nor in the layers below.
+    /// Whether no key is live here or in the layers below.
     fn is_irrelevant(self) -> bool {
         self.live == 0 && self.below == 0
     }
@@ -335,7 +335,7 @@ impl Node {
         }
     }
 
-    /// Inserts a key at the end of the path `steps`. If the node is full, it is split, and its upper part is
+    /// Inserts a key at the end of the path `steps`. A full node is split, and its upper part
     /// returned.
     fn insert(
         &mut self,
@@ -359,7 +359,6 @@ impl Node {
         }
     }
 
-    /// Removes a key and returns its bits.
     fn remove(&mut self, key: &[u8], change: &mut TreeUpdate<'_>) -> Bits {
         match self {
             Node::Leaf(leaf) => leaf.remove(key, change.slots),
@@ -381,7 +380,7 @@ impl Node {
         }
     }
 
-    /// Appends the next node, which has the same height.
+    /// Appends the right sibling.
     fn append(&mut self, upper: Node, slots: &Slots) {
         match (self, upper) {
             (Node::Leaf(lower), Node::Leaf(upper)) => {
@@ -428,7 +427,7 @@ impl Inner {
         Inner { keys: NodeKeys::new(), sums, children }
     }
 
-    /// The only child that can have `key`.
+    /// The only child that can contain `key`.
     #[inline]
     fn child(&self, key: &[u8], slots: &Slots) -> usize {
         match self.keys.find(key, slots) {
@@ -458,15 +457,15 @@ impl Inner {
             self.put(at, new, slots);
             return None;
         }
-        let cut = node_keys::split_point(at);
+        let split_at = node_keys::split_point(at);
         let mut upper = Inner::new();
-        upper.keys = self.keys.split(cut, slots);
-        upper.sums.extend(self.sums.drain(cut..));
-        upper.children.extend(self.children.drain(cut..));
-        if at < cut || (at == cut && cut < FANOUT) {
+        upper.keys = self.keys.split(split_at, slots);
+        upper.sums.extend(self.sums.drain(split_at..));
+        upper.children.extend(self.children.drain(split_at..));
+        if at < split_at || (at == split_at && split_at < FANOUT) {
             self.put(at, new, slots);
         } else {
-            upper.put(at - cut, new, slots);
+            upper.put(at - split_at, new, slots);
         }
         Some(upper)
     }
@@ -491,7 +490,7 @@ impl Inner {
         bits
     }
 
-    /// Joins a small child with the next or previous one, if both together are small enough.
+    /// Merges a small child with a sibling, if the result is small enough.
     fn join(&mut self, child: usize, change: &mut TreeUpdate<'_>) {
         let room = JOINED_MAX - self.children[child].len();
         let fits = |at: usize| self.children.get(at).is_some_and(|node| node.len() <= room);

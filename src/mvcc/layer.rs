@@ -1,13 +1,13 @@
-//! One layer of a store: keys with their versions of one range of revisions.
+//! An in-memory layer of a store, which holds the versions written in a range of revisions.
 //!
 //! ```text
 //! Index       keys in order          slot, live?, below?  ┐
-//! Revisions   versions in order      slot                 ├─ four-byte slot numbers
+//! Revisions   versions in order      slot                 ├─ four-byte slot IDs
 //! Slots       key, its versions      value, create …      ┘
 //! ```
 //!
-//! For each key, a layer also knows whether the key had a value in the layers below when it was first written
-//! here.
+//! For each key, the layer also records whether the key was live in the layers below when it was
+//! first written here.
 
 use std::fmt;
 
@@ -18,33 +18,32 @@ use super::slots::{KeyEntry, SlotId, Slots};
 use super::version::{Position, Version, VersionRef, VersionStats};
 use crate::keys::{KeyRange, Revision};
 
-/// Keys with their versions. The revisions of a layer are above those of all layers below it.
+/// Keys and their versions. A layer's revisions are higher than those of all layers below it.
 ///
-/// Only the newest layer of a store takes writes; an older one is immutable and may be read by other
+/// Only a store's top layer takes writes. A frozen layer is immutable and may be read by other
 /// threads.
 pub struct Layer {
     pub(super) slots: Slots,
     index: Index,
     pub(super) revisions: Revisions,
-    /// Memory of all allocations of entries.
+    /// Total size of the entries' heap allocations.
     heap_bytes: usize,
     /// Key and value bytes of all versions.
     logical_bytes: usize,
-    /// Size of the values in the layers below that keys of this layer hide.
+    /// Sizes of the lower-layer values that this layer's keys shadow.
     hidden: HiddenBytes,
 }
 
-/// The newest version of a key in the layers below, when the key was first written in this one.
+/// A key's latest version in the layers below, as of its first write in this layer.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct LowerVersion {
-    /// Whether the key had a value.
     pub(super) live: bool,
     /// Key and value bytes.
     pub(super) bytes: usize,
 }
 
 impl LowerVersion {
-    /// No version, or a tombstone: both are the same for readers of this layer.
+    /// No version, or a tombstone. This layer's readers cannot tell them apart.
     pub(super) const NOTHING: LowerVersion = LowerVersion { live: false, bytes: 0 };
 
     pub(super) fn of(newest: Option<VersionRef<'_>>) -> LowerVersion {
@@ -93,8 +92,8 @@ impl Layer {
         self.revisions.len()
     }
 
-    /// Memory of the layer, as glibc's allocator rounds it. A version that was removed from a pack does not count,
-    /// though the pack is only freed with its last version.
+    /// The layer's memory usage, including glibc's allocation rounding. A version removed from a
+    /// pack is no longer counted, although the pack is freed only with its last version.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.heap_bytes
@@ -110,7 +109,7 @@ impl Layer {
         self.logical_bytes
     }
 
-    /// Key and value bytes in the layers below that are garbage, because newer versions are here.
+    /// Key and value bytes in the layers below that this layer's versions have made garbage.
     pub(super) fn hidden_garbage_bytes(&self) -> usize {
         self.hidden.garbage_bytes()
     }
@@ -120,13 +119,14 @@ impl Layer {
         self.index.find(key, &self.slots)
     }
 
-    /// The slot of a key, or where to insert it. Valid until the next key is inserted or removed.
+    /// Returns the key's slot, or `Err` with where to insert it. Valid until a key is inserted or
+    /// removed.
     #[inline]
     pub(super) fn locate(&self, key: &[u8]) -> Result<SlotId, InsertPath> {
         self.index.locate(key, &self.slots)
     }
 
-    /// As [`Layer::locate`], for keys in ascending order: see [`Index::locate_after`].
+    /// Like [`Layer::locate`], for ascending keys. See [`Index::locate_after`].
     #[inline]
     pub(super) fn locate_after(
         &self,
@@ -141,19 +141,18 @@ impl Layer {
         self.find(key).map(|slot| self.slots.get(slot))
     }
 
-    /// Whether a key of this layer had a value in the layers below.
+    /// Whether `key`, which must be in this layer, was live in the layers below.
     pub(super) fn is_below(&self, key: &[u8]) -> bool {
         self.index.is_below(key, &self.slots)
     }
 
-    /// The version in the layers below, of a key of this layer.
     pub(super) fn lower_version(&self, slot: SlotId) -> LowerVersion {
         let live = self.is_below(self.slots.key(slot));
         LowerVersion { live, bytes: self.hidden.get(slot) }
     }
 
-    /// Adds a new version of a key. `found` is the key's slot, or where to insert it. `lower` is only used for a new
-    /// key: its version in the layers below.
+    /// Adds a version of `key`. `found` is the result of [`Layer::locate`]. `lower` is used only if
+    /// the key is new to this layer.
     pub(super) fn push(
         &mut self,
         at: Position,
@@ -168,7 +167,7 @@ impl Layer {
         slot
     }
 
-    /// As [`Layer::push`], but the caller must add the version to `revisions`.
+    /// Like [`Layer::push`], but the caller must add the version to `revisions`.
     pub(super) fn push_unordered(
         &mut self,
         at: Position,
@@ -184,7 +183,10 @@ impl Layer {
             Ok(slot) => {
                 let entry = self.slots.get_mut(slot);
                 let newest = entry.versions.newest().map(Version::position);
-                assert!(newest < Some(at), "{at:?} after {newest:?}: positions of a key ascend");
+                assert!(
+                    newest < Some(at),
+                    "{at:?} after {newest:?}: a key's positions must be ascending"
+                );
                 let was_live = entry.is_live();
                 self.heap_bytes -= entry.frame_bytes();
                 entry.versions.push(version);
@@ -209,8 +211,9 @@ impl Layer {
         }
     }
 
-    /// Removes the newest version of the layer, if it is above `through`, and its key, if it has no other version.
-    pub(super) fn pop_above(&mut self, through: Revision) -> Option<Popped> {
+    /// Removes the layer's latest version if it is above `through`. Also removes the key if that
+    /// was its only version.
+    pub(super) fn pop_above(&mut self, through: Revision) -> Option<PoppedVersion> {
         let (position, slot) = self.revisions.last().filter(|(at, _)| at.0 > through)?;
         self.revisions.remove(position);
         let entry = self.slots.get_mut(slot);
@@ -218,7 +221,7 @@ impl Layer {
         self.heap_bytes -= entry.frame_bytes();
         let version = entry.versions.pop_newest().expect("the revision index is exact");
         self.heap_bytes += entry.frame_bytes();
-        assert_eq!(version.position(), position, "the newest version of its key");
+        assert_eq!(version.position(), position, "must be its key's latest version");
         self.uncount(slot, &version);
         let entry = self.slots.get(slot);
         if was_live != entry.is_live() {
@@ -232,14 +235,14 @@ impl Layer {
         if self.slots.get(slot).versions.is_empty() {
             self.take_entry(slot);
         }
-        Some(Popped { key, version, lower })
+        Some(PoppedVersion { key, version, lower })
     }
 
     /// Removes the oldest version of a key. The key stays, even if it has no version left.
     pub(super) fn pop_oldest(&mut self, slot: SlotId) -> Version {
         let entry = self.slots.get_mut(slot);
         self.heap_bytes -= entry.frame_bytes();
-        let version = entry.versions.pop_oldest().expect("a version to take");
+        let version = entry.versions.pop_oldest().expect("the key has a version");
         self.heap_bytes += entry.frame_bytes();
         self.revisions.remove(version.position());
         self.uncount(slot, &version);
@@ -260,22 +263,23 @@ impl Layer {
         self.hidden.remove(slot);
     }
 
-    /// Removes from the key index all keys in those ranges of `owners` for whose store `goes` returns true. The caller
-    /// must then remove each key with [`Layer::give`], and their versions from the revision index.
+    /// Removes from the key index every range in `owners` whose store index satisfies the
+    /// predicate. The caller must then remove each key with [`Layer::give`], and its versions from
+    /// the revision index.
     pub(super) fn dismiss(
         &mut self,
         goes: impl Fn(u16) -> bool,
         owners: &[(KeyRange, u16)],
     ) -> Vec<MovingKey> {
-        let mut going = Vec::new();
+        let mut moving = Vec::new();
         for (range, to) in owners.iter().filter(|(_, to)| goes(*to)) {
-            let mut take = |slot, bits| going.push(MovingKey { slot, to: *to, bits });
+            let mut take = |slot, bits| moving.push(MovingKey { slot, to: *to, bits });
             self.index.remove_range(&range.start, range.end.as_deref(), &self.slots, &mut take);
         }
-        going
+        moving
     }
 
-    /// Removes a key that [`Layer::dismiss`] has returned from its slot, with all its versions.
+    /// Takes a key returned by [`Layer::dismiss`] out of its slot, with all its versions.
     pub(super) fn give(
         &mut self,
         &MovingKey { slot, bits, .. }: &MovingKey,
@@ -289,8 +293,8 @@ impl Layer {
         (entry, lower)
     }
 
-    /// Adds a key of another layer, or its versions, if this layer has the key, too. The caller must add the versions
-    /// to `revisions`.
+    /// Adds a key from another layer, merging the versions if the key already exists. The caller
+    /// must add the versions to `revisions`.
     pub(super) fn take_in(
         &mut self,
         finger: &mut Finger,
@@ -305,7 +309,7 @@ impl Layer {
             Ok(slot) => {
                 let oldest = |entry: &KeyEntry| entry.versions.get(0).map(Version::position);
                 let own = self.slots.get(slot);
-                // The version in the layers below is the one before the oldest version of both.
+                // Keep the lower version of whichever entry has the oldest version.
                 let lower = match oldest(&entry) < oldest(own) {
                     true => lower,
                     false => self.lower_version(slot),
@@ -329,13 +333,13 @@ impl Layer {
         slot
     }
 
-    /// Notes that the version below a key is garbage, because every reader sees a version of this layer.
+    /// Marks the key's lower version as garbage, once every reader sees a version in this layer.
     pub(super) fn set_hidden_garbage(&mut self, slot: SlotId) {
         self.hidden.set_garbage(slot);
     }
 
-    /// Visits the keys of `range` in order, until `each` returns false. With `relevant_only` it skips keys that have
-    /// no value, neither here nor in the layers below.
+    /// Visits the keys in `range` in order, until `each` returns false. `relevant_only` skips keys
+    /// that are live neither here nor in the layers below.
     pub(super) fn visit<'a>(
         &'a self,
         range: &KeyRange,
@@ -349,13 +353,14 @@ impl Layer {
         self.index.visit(&range.start, visit, &mut |slot| each(slot, self.slots.get(slot)));
     }
 
-    /// As [`Layer::visit`], one key at a time.
+    /// The cursor form of [`Layer::visit`].
     pub(super) fn cursor<'a>(
         &'a self,
         range: &'a KeyRange,
         relevant_only: bool,
     ) -> LayerCursor<'a> {
-        // The index does not support inverted ranges. No key is below the empty one, so this range is empty, too.
+        // The index does not support inverted ranges, so use the empty key as the end: nothing
+        // sorts below it.
         let end = if range.is_empty() { Some(&[][..]) } else { range.end.as_deref() };
         let visit = Visit { slots: &self.slots, end, relevant_only };
         LayerCursor { slots: &self.slots, places: self.index.cursor(&range.start, visit) }
@@ -370,7 +375,7 @@ impl Layer {
         first
     }
 
-    /// The number of keys before the range, and before its end; `None` for an empty range.
+    /// The key counts before the start and before the end of `range`, or `None` if it is empty.
     pub(super) fn ranks(&self, range: &KeyRange) -> Option<(index::Sum, index::Sum)> {
         if range.is_empty() {
             return None;
@@ -387,35 +392,33 @@ impl Layer {
 /// A key that moves to another store.
 pub(super) struct MovingKey {
     pub(super) slot: SlotId,
-    /// The number of that store.
+    /// The destination store's index.
     pub(super) to: u16,
     bits: Bits,
 }
 
-const _: () = assert!(size_of::<MovingKey>() == 8, "there may be very many");
+const _: () = assert!(size_of::<MovingKey>() == 8, "must stay small: there can be millions");
 
-/// A version that was removed; it was the newest of its key.
-pub(super) struct Popped {
+/// A removed version, which was its key's latest.
+pub(super) struct PoppedVersion {
     pub(super) key: Box<[u8]>,
     pub(super) version: Version,
-    /// The version before it, here or in the layers below.
+    /// The preceding version, in this layer or below.
     pub(super) lower: LowerVersion,
 }
 
-/// A position between the keys of a layer.
 pub(super) struct LayerCursor<'a> {
     slots: &'a Slots,
     places: index::IndexCursor<'a>,
 }
 
 impl<'a> LayerCursor<'a> {
-    /// The next key with its versions; `None` after the last one.
     #[inline]
     pub(super) fn peek(&self) -> Option<&'a KeyEntry> {
         self.places.peek().map(|slot| self.slots.get(slot))
     }
 
-    /// Whether the next key, which must exist, had a value in the layers below.
+    /// Whether the next key, which must exist, was live in the layers below.
     #[inline]
     pub(super) fn is_below(&self) -> bool {
         self.places.is_below()

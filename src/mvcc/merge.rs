@@ -1,4 +1,4 @@
-//! Merges the keys of all layers of a store.
+//! A merging iterator over all layers of a store.
 
 use std::cmp::Ordering;
 
@@ -8,7 +8,7 @@ use super::slots::KeyEntry;
 use super::{Store, VersionRef};
 use crate::keys::{KeyRange, Revision};
 
-/// Reads the keys of a range in order, each once, with its versions of all layers.
+/// Yields each key in a range once, in order, across all layers.
 pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
     frozen: Option<LayerCursor<'a>>,
@@ -16,7 +16,7 @@ pub(super) struct LayerMerge<'a> {
 }
 
 impl<'a> LayerMerge<'a> {
-    /// With `relevant_only`, keys that have no value are skipped where possible. Only for readers of the newest
+    /// `relevant_only` skips deleted keys where possible. It is valid only when reading the latest
     /// versions.
     pub(super) fn new(
         store: &'a Store,
@@ -30,7 +30,7 @@ impl<'a> LayerMerge<'a> {
         }
     }
 
-    /// The next key, whether it has a value or not; `None` after the last one.
+    /// Peeks at the next key, live or not.
     pub(super) fn next_key(&mut self) -> Option<&'a [u8]> {
         let active = self.active.peek().map(KeyEntry::key);
         let frozen = self.frozen.as_ref().and_then(LayerCursor::peek).map(KeyEntry::key);
@@ -38,8 +38,8 @@ impl<'a> LayerMerge<'a> {
         [active, frozen, base].into_iter().flatten().min()
     }
 
-    /// Reads the next key. Returns the version that readers at `at` see, or `Some(None)` if the key has no value
-    /// there; `None` after the last key.
+    /// Consumes the next key and returns its version visible at `at`. Returns `Some(None)` if the
+    /// key is not live there, and `None` at the end.
     pub(super) fn next(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
         let active = self.active.peek();
         let frozen = self.frozen.as_ref().and_then(LayerCursor::peek);
@@ -53,7 +53,7 @@ impl<'a> LayerMerge<'a> {
                 Ordering::Greater => (frozen, None, Some(frozen)),
             },
         };
-        // The lowest layer in memory that has the key knows whether the base has a value for it.
+        // The lowest in-memory layer that has the key knows whether it is live in the base.
         let is_ahead = match &self.frozen {
             Some(cursor) if frozen.is_some() => cursor.is_below(),
             _ => self.active.is_below(),
@@ -80,7 +80,8 @@ impl<'a> LayerMerge<'a> {
         Some(version.is_live().then(|| version.view(first.key())))
     }
 
-    /// As [`LayerMerge::next`], for the next key of the base, if no other layer has a version up to `at`.
+    /// Like [`LayerMerge::next`] for the base's next key, when no other layer has a version at or
+    /// before `at`.
     fn next_of_base(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
         let version = self.base.peek()?.at(at);
         self.base.advance();

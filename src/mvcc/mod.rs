@@ -1,17 +1,17 @@
-//! One shard's keys with all their versions: put, delete, range, history and compaction.
+//! A shard's multi-version key-value store: put, delete, range, history and compaction.
 //!
-//! A [`Store`] installs versions at the revisions that the caller gives them, and can be read at every
-//! revision since the last compaction. The caller knows which revisions clients may see.
+//! A [`Store`] adds versions at revisions chosen by the caller, and can be read at any revision
+//! since the last compaction. The caller decides which revisions are visible to clients.
 //!
 //! ```text
 //! active   in memory, takes writes              revisions above R          ┐
-//! frozen   in memory, immutable                 up to R, above the base's  ├─ newest first
+//! frozen   in memory, immutable                 up to R, above the base's  ├─ read top down
 //! base     a mapped checkpoint, immutable       up to its own              ┘
 //! ```
 //!
-//! A store has a frozen layer only while a checkpoint at R is built from it. To read a key at a revision, the
-//! store uses the newest layer that has a version of the key up to that revision. All stores of a member share
-//! one base; each reads only the keys that it owns.
+//! The frozen layer exists only while a checkpoint at R is being built from it. A read at a
+//! revision uses the topmost layer that has a version of the key at or below that revision. All of
+//! a member's stores share one base, and each reads only the keys it owns.
 
 mod layer;
 
@@ -57,14 +57,14 @@ use owned::OwnedBase;
 use slots::SlotId;
 use version::Version;
 
-/// Memory that a version needs besides its key and value. Measured with keys of 16 bytes: 77 to 118 bytes, for keys
-/// with many versions and with two.
+/// Memory overhead per version, excluding key and value. Measured with 16-byte keys: from 77 bytes
+/// (many versions per key) to 118 bytes (two versions per key).
 pub const VERSION_BYTES: usize = 110;
 
 /// The versions of a shard's keys.
 ///
-/// It also has versions that clients may not see yet, so readers name the revision at which they read.
-/// Values borrow from the store, nothing is copied.
+/// The store also holds versions that are not visible to clients yet, so readers specify a
+/// revision. Returned values borrow from the store.
 pub struct Store {
     active: Layer,
     frozen: Option<Frozen>,
@@ -72,7 +72,6 @@ pub struct Store {
     highest: Revision,
     compacted: Revision,
     collected: Collected,
-    /// Bytes of all keys and values that were put.
     put_bytes: u64,
     grown_bytes: u64,
 }
@@ -95,7 +94,6 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    /// A store without a key.
     #[must_use]
     pub fn new() -> Store {
         Store {
@@ -110,9 +108,9 @@ impl Store {
         }
     }
 
-    /// Puts a value at position `at`, and returns the create revision and the version number of the key.
+    /// Puts a value at position `at`, and returns the key's create revision and version number.
     ///
-    /// In all methods that add versions, the positions of one key must ascend.
+    /// Every method that adds versions requires a key's positions to be ascending.
     pub fn put(
         &mut self,
         at: Position,
@@ -134,7 +132,7 @@ impl Store {
         (create, number)
     }
 
-    /// Adds a tombstone of `key` at position `at`, also if the key does not exist.
+    /// Adds a tombstone for `key` at position `at`, even if the key does not exist.
     pub fn delete(&mut self, at: Position, key: &[u8]) {
         let found = self.active.locate(key);
         let lower = if found.is_ok() { None } else { self.lower_version(key) };
@@ -142,7 +140,7 @@ impl Store {
         self.push(at, key, found, Version::tombstone(at), lower);
     }
 
-    /// Adds the version of a redo record.
+    /// Applies a change from a redo record.
     pub fn install(&mut self, at: Position, key: &[u8], change: SeenChange<'_>) {
         match change {
             SeenChange::Put { value, create, version, lease } => {
@@ -152,7 +150,7 @@ impl Store {
         }
     }
 
-    /// Adds the tombstone of a redo record. Such a record means that the key had a value.
+    /// Applies a deletion from a redo record. The record implies that the key was live.
     pub fn install_delete(&mut self, at: Position, key: &[u8]) {
         let found = self.active.locate(key);
         let lower =
@@ -160,7 +158,7 @@ impl Store {
         self.push(at, key, found, Version::tombstone(at), lower);
     }
 
-    /// Puts a value with the create revision and version number of a redo record.
+    /// Applies a put from a redo record, which supplies the create revision and version number.
     pub fn install_put(
         &mut self,
         at: Position,
@@ -171,7 +169,7 @@ impl Store {
         lease: LeaseId,
     ) {
         let found = self.active.locate(key);
-        // The record says whether the key had a value before, so that a replay need not read the base.
+        // The version number tells whether the key was live, so replay need not read the base.
         let lower = match found {
             Err(_) if version > 1 => self.estimate_lower_version(key),
             _ => LowerVersion::NOTHING,
@@ -181,7 +179,7 @@ impl Store {
         self.push(at, key, found, version, lower);
     }
 
-    /// The newest version of `key`, unless it is a tombstone.
+    /// The latest version of `key`, unless it is a tombstone.
     #[must_use]
     pub fn newest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         match self.active.entry(key) {
@@ -190,7 +188,7 @@ impl Store {
         }
     }
 
-    /// The version of `key` that readers at `at` see, unless it is a tombstone.
+    /// The version of `key` visible at `at`, unless it is a tombstone.
     #[must_use]
     pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         if let Some(entry) = self.active.entry(key)
@@ -212,15 +210,15 @@ impl Store {
         entry.version_at(position).map(|version| version.view(entry.key()))
     }
 
-    /// The version of `key` that the one at `position` replaced, for the `prev_kv` of an event: the version at
-    /// the revision before. `None` if the key had no value then, or if that revision is compacted.
+    /// The `prev_kv` for the event at `position`: the version of `key` at the preceding revision.
+    /// Returns `None` if the key did not exist then, or if that revision is compacted.
     #[must_use]
     pub fn before(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
         let at = position.0.prev();
         if at < self.compacted { None } else { self.get_at(key, at) }
     }
 
-    /// Whether any key has a value at `at`.
+    /// Whether any key is live at `at`.
     #[must_use]
     pub fn has_value_at(&self, at: Revision) -> bool {
         let mut found = false;
@@ -231,11 +229,11 @@ impl Store {
         found
     }
 
-    /// Visits the keys of `range` that have a value at `at`, in key order, until `each` returns false.
-    /// `None` reads the newest versions. `each` can keep the versions as long as the store does not change.
+    /// Visits the keys in `range` that are live at `at` (`None` means latest), in key order, until
+    /// `each` returns false.
     ///
-    /// O(log n + keys visited). If `at` is below the highest revision, deleted keys that were not collected yet
-    /// cost time, too.
+    /// O(log n + keys visited). If `at` is below the highest revision, the scan also steps over
+    /// deleted keys that have not been garbage collected.
     pub fn scan<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -245,8 +243,8 @@ impl Store {
         self.scan_some(range, at.unwrap_or(Revision::MAX), usize::MAX, each);
     }
 
-    /// As [`Store::scan`], but reads `keys_max` keys at most, including those without a value. Returns the key
-    /// with which to continue; `None` at the end of the range.
+    /// Like [`Store::scan`], but examines at most `keys_max` keys, live or not. Returns the key to
+    /// resume from, or `None` at the end of the range.
     pub fn scan_some<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -270,11 +268,11 @@ impl Store {
                     return false;
                 }
                 seen += 1;
-                let goes_on = entry.live_at(at).is_none_or(&mut *each);
-                if !goes_on {
+                let keep_going = entry.live_at(at).is_none_or(&mut *each);
+                if !keep_going {
                     next = behind(entry.key());
                 }
-                goes_on
+                keep_going
             });
             return next;
         }
@@ -292,8 +290,8 @@ impl Store {
         }
     }
 
-    /// The highest revision that was ever installed or imported, and not dropped by [`Store::drop_above`]; at least that of
-    /// the checkpoint.
+    /// The highest revision applied or imported and not rolled back by [`Store::drop_above`]. Never
+    /// below the checkpoint's revision.
     #[must_use]
     pub fn highest(&self) -> Revision {
         self.highest
@@ -305,7 +303,8 @@ impl Store {
         self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
     }
 
-    /// Memory of the store, as glibc's allocator rounds it, and its share of the base's files. O(1).
+    /// The store's memory, including glibc's allocation rounding, plus its share of the base files.
+    /// O(1).
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.active.bytes()
@@ -313,14 +312,13 @@ impl Store {
             + self.base.file_bytes()
     }
 
-    /// Bytes of all keys and values that were put since the start, also of those that are garbage now.
+    /// Total key and value bytes put since startup.
     #[must_use]
     pub fn put_bytes(&self) -> u64 {
         self.put_bytes
     }
 
-    /// About how much memory all versions needed that were ever added, also those that are removed again or in
-    /// the base.
+    /// Approximate total memory of all versions ever added. Never decreases.
     #[must_use]
     pub fn grown_bytes(&self) -> u64 {
         self.grown_bytes
@@ -334,10 +332,10 @@ impl Store {
             + self.base.logical_bytes()
     }
 
-    /// Key and value bytes of all versions that are not garbage. O(1).
+    /// Key and value bytes of all versions, excluding garbage. O(1).
     ///
-    /// Exact for versions in memory. Garbage in the base is estimated from averages until the next checkpoint
-    /// removes it.
+    /// Exact for versions in memory. Garbage in the base is estimated from averages until the next
+    /// checkpoint removes it.
     #[must_use]
     pub fn bytes_in_use(&self) -> usize {
         let layers = self.frozen().map(|layer| &**layer).into_iter().chain([&self.active]);
@@ -347,7 +345,7 @@ impl Store {
         used.saturating_sub(hidden)
     }
 
-    /// The first key of `range` in the active layer: [`Store::export`] must be called until there is none.
+    /// The active layer's first key in `range`. Call [`Store::export`] until this returns `None`.
     #[must_use]
     pub fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
         self.active.first_slot(range).map(|slot| self.active.slots.key(slot))
@@ -373,17 +371,17 @@ impl Store {
         self.frozen.is_none() && !self.base.is_some()
     }
 
-    /// All versions of the active layer are above this revision, all others at or below it.
+    /// The active layer holds the versions above this revision, the lower layers all others.
     fn floor(&self) -> Revision {
         self.frozen.as_ref().map_or(self.base.at(), |frozen| frozen.at)
     }
 
-    /// The newest version of `key` in the layers below the active one; it may be a tombstone.
+    /// The latest version of `key` below the active layer; it may be a tombstone.
     fn lower_version(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         if self.is_single() { None } else { self.lower_version_at(key, Revision::MAX) }
     }
 
-    /// The newest version of `key` up to `at` in the layers below the active one; it may be a tombstone.
+    /// The latest version of `key` at or before `at` below the active layer; it may be a tombstone.
     fn lower_version_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         if let Some(frozen) = self.frozen()
             && let Some(entry) = frozen.entry(key)
@@ -394,16 +392,16 @@ impl Store {
         self.base.get_at(key, at)
     }
 
-    /// The version below the active layer that the tombstone of a redo record deletes. If its block is damaged,
-    /// only its size is unknown, so the number of keys stays right.
+    /// The version below the active layer that a replayed tombstone deletes. If its block is
+    /// corrupt, the size is estimated so that the key count stays correct.
     fn deleted_lower_version(&self, key: &[u8]) -> LowerVersion {
         let before = self.bad_reads();
         let lower = LowerVersion::of(self.lower_version(key));
         if self.bad_reads() == before { lower } else { self.estimate_lower_version(key) }
     }
 
-    /// As `lower_version`, for a key that is known to have a value there. Estimates the size instead of reading
-    /// the base.
+    /// Like `lower_version`, for a key known to be live there. Estimates the size instead of
+    /// reading the base.
     fn estimate_lower_version(&self, key: &[u8]) -> LowerVersion {
         match self.frozen().and_then(|frozen| frozen.entry(key)) {
             Some(entry) => LowerVersion::of(entry.live()),

@@ -1,7 +1,7 @@
-//! The part of the base that one store owns.
+//! A store's view of the base, restricted to the key ranges that it owns.
 //!
-//! A damaged block is read as if it had no keys. The base remembers the fault, and the engine checks that before it
-//! answers a request.
+//! A corrupt block reads as empty. The base records the fault, and the engine checks for it before
+//! it responds to a request.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -12,23 +12,24 @@ use super::layer::LowerVersion;
 use super::{Position, VersionRef};
 use crate::keys::{KeyRange, LeaseId, Revision};
 
-/// Up to this number, changed keys are always counted one by one, even if the range has fewer keys.
+/// Up to this many changes are always counted individually, even if the range has fewer keys.
 const CHANGES_MIN: usize = 1024;
 
 pub(super) struct OwnedBase {
     base: Option<Arc<Base>>,
-    /// In key order, without overlaps.
+    /// Sorted and disjoint.
     owned: Vec<KeyRange>,
     sizes: OwnedSizes,
 }
 
-/// Sizes of the blocks whose first key is owned. So a block with keys of several stores is counted in one of them.
+/// Sizes of the blocks whose first key is owned, so that a block shared by several stores is
+/// counted once.
 #[derive(Clone, Copy, Default)]
 struct OwnedSizes {
     file_bytes: u64,
     logical_bytes: u64,
     bytes_in_use: u64,
-    /// Average key and value bytes of a version, of the whole base.
+    /// Average key and value bytes per version, over the whole base.
     average_bytes: u64,
 }
 
@@ -61,12 +62,12 @@ impl OwnedBase {
         self.base.is_some()
     }
 
-    /// The revision of the base; zero if there is none.
+    /// The base's revision, or zero if there is no base.
     pub(super) fn at(&self) -> Revision {
         self.base.as_ref().map_or(Revision::ZERO, |base| base.at())
     }
 
-    /// Bytes of its blocks, including garbage.
+    /// Size of the owned blocks, including garbage.
     pub(super) fn file_bytes(&self) -> usize {
         self.sizes.file_bytes as usize
     }
@@ -76,12 +77,12 @@ impl OwnedBase {
         self.sizes.logical_bytes as usize
     }
 
-    /// Key and value bytes without garbage, which is estimated.
+    /// Key and value bytes, minus estimated garbage.
     pub(super) fn bytes_in_use(&self) -> usize {
         self.sizes.bytes_in_use as usize
     }
 
-    /// An estimate of the base's version of a key that has a value there.
+    /// An average-sized stand-in for a live version in the base.
     pub(super) fn average(&self) -> LowerVersion {
         let bytes = self.sizes.average_bytes as usize;
         LowerVersion { live: self.base.is_some(), bytes }
@@ -92,7 +93,7 @@ impl OwnedBase {
         self.parts(range).iter().try_for_each(|part| base.touch(part))
     }
 
-    /// The newest version of `key` up to `at`; it may be a tombstone.
+    /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub(super) fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         let base = self.of(key)?;
         let found = if at >= base.at() { base.newest(key) } else { base.get_at(key, at) };
@@ -114,8 +115,9 @@ impl OwnedBase {
         self.parts(range).into_iter().filter_map(live).sum()
     }
 
-    /// The number of keys of `range` that have a value at `at`. O(log n + versions above `at`), or O(keys of the
-    /// range), if that is less; `None` if it takes more than about `steps_max` steps.
+    /// The number of keys in `range` that are live at `at`, or `None` if counting takes more than
+    /// about `steps_max` steps. O(log n + versions above `at`) or O(keys in the range), whichever
+    /// is less.
     pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
         let Some(base) = &self.base else { return Some(0) };
         let newest = self.live(range);
@@ -147,8 +149,8 @@ impl OwnedBase {
         Some(newest - changed.iter().map(change).sum::<i64>())
     }
 
-    /// Visits versions in the order of their positions until `each` returns false. Returns whether to continue with the
-    /// next layer.
+    /// Visits versions in position order until `each` returns false. Returns whether to continue
+    /// with the next layer.
     pub(super) fn history(
         &self,
         range: &KeyRange,
@@ -160,7 +162,7 @@ impl OwnedBase {
         base.history_from(&self.parts(range), from, through.min(base.at())).flatten().all(each)
     }
 
-    /// Reads all owned versions in the order of their positions, or continues at the position `left`.
+    /// Iterates over all owned versions in position order, resuming from `left` if given.
     pub(super) fn walk(
         &self,
         left: Option<HistoryMerge>,
@@ -173,7 +175,6 @@ impl OwnedBase {
         Some(left.map_or_else(begin, |left| base.resume(left)))
     }
 
-    /// The keys of `range` in order.
     pub(super) fn keys(&self, range: &KeyRange) -> OwnedKeys<'_> {
         let mut parts = self.parts(range).into_iter();
         let cursor = self.base.as_ref().zip(parts.next()).map(|(base, part)| base.cursor(&part));
@@ -183,11 +184,11 @@ impl OwnedBase {
     /// The base, if `key` is owned.
     fn of(&self, key: &[u8]) -> Option<&Base> {
         let base = self.base.as_deref()?;
-        let behind = self.owned.partition_point(|range| range.start.as_slice() <= key);
-        self.owned[..behind].last().filter(|range| range.contains(key)).map(|_| base)
+        let count = self.owned.partition_point(|range| range.start.as_slice() <= key);
+        self.owned[..count].last().filter(|range| range.contains(key)).map(|_| base)
     }
 
-    /// Visits every owned key whose newest version has a lease.
+    /// Visits every owned key whose latest version has a lease.
     pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corrupt> {
         let Some(base) = &self.base else { return Ok(()) };
         base.leased(&mut |key, lease| {
@@ -205,8 +206,8 @@ impl OwnedBase {
         self.owned.iter().filter_map(|owned| owned.intersect(range)).collect()
     }
 
-    /// Updates the sizes. Versions up to `collected` do not count as used any more, although they stay until the next
-    /// checkpoint. O(blocks).
+    /// Recomputes the sizes. Garbage up to `collected` no longer counts as in use, although it
+    /// stays until the next checkpoint. O(blocks).
     pub(super) fn measure(&mut self, collected: Revision) {
         let Some(base) = &self.base else { return };
         let mut sizes = OwnedSizes {
@@ -231,8 +232,8 @@ impl OwnedBase {
 
 /// Estimates how many key and value bytes of a block are garbage after a compaction at `compacted`.
 ///
-/// A compaction above all revisions leaves one version of each live key. The estimate assumes that all versions have
-/// the same size, and that they became garbage at a constant rate between the first and the last revision.
+/// A compaction above all revisions leaves one version per live key. The estimate assumes equally
+/// sized versions that became garbage at a constant rate between the first and the last revision.
 fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
     if row.garbage_from > compacted || row.versions == 0 {
         return 0;
@@ -244,40 +245,39 @@ fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
     (u128::from(garbage) * passed / whole) as u64
 }
 
-/// Reads the owned keys of a range, and skips damaged blocks.
+/// A cursor over the owned keys in a range that skips corrupt blocks.
 pub(super) struct OwnedKeys<'a> {
     owned: &'a OwnedBase,
-    /// Whether no block was skipped so far.
+    /// False once a corrupt block has been skipped.
     whole: bool,
     cursor: Option<base::Cursor<'a>>,
     parts: std::vec::IntoIter<KeyRange>,
 }
 
 impl<'a> OwnedKeys<'a> {
-    /// The next key; `None` after the last one.
     pub(super) fn peek(&mut self) -> Option<KeyRef<'a>> {
         self.ask(|cursor, _| cursor.peek())
     }
 
-    /// Compares the next key with `key`: see [`base::Cursor::compare`].
+    /// See [`base::Cursor::compare`].
     #[inline]
     pub(super) fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
-        // If a damaged block was skipped, `key` may have been in it.
+        // If a corrupt block was skipped, `key` may have been in it.
         self.ask(|cursor, whole| cursor.compare(key, is_ahead && whole))
     }
 
-    /// Moves past the key that [`OwnedKeys::peek`] has returned.
     pub(super) fn advance(&mut self) {
         self.cursor.iter_mut().for_each(base::Cursor::advance);
     }
 
-    /// As [`OwnedKeys::advance`], for a key that was not read.
+    /// Like [`OwnedKeys::advance`], for a key that was not read.
     #[inline]
     pub(super) fn pass(&mut self) {
         self.cursor.iter_mut().for_each(base::Cursor::pass);
     }
 
-    /// Calls `ask` with the cursor at the next key, and with `whole`.
+    /// Runs a query on the cursor at the next key, moving on to later ranges and past corrupt
+    /// blocks.
     #[inline]
     fn ask<T>(
         &mut self,
@@ -286,7 +286,7 @@ impl<'a> OwnedKeys<'a> {
         loop {
             let cursor = self.cursor.as_mut()?;
             match ask(cursor, self.whole) {
-                Ok(Some(answer)) => return Some(answer),
+                Ok(Some(result)) => return Some(result),
                 Ok(None) => {
                     let next = self.owned.base.as_ref().zip(self.parts.next());
                     self.cursor = next.map(|(base, part)| base.cursor(&part));

@@ -1,5 +1,5 @@
-//! Moves keys with all their versions from one shard to another, in pieces of limited size. The keys are not
-//! read while they move.
+//! Moves keys and their history between shards in bounded chunks. The keys are not read while they
+//! move.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use super::layer::LowerVersion;
 use super::slots::KeyEntry;
 use crate::keys::KeyRange;
 
-/// Keys that were exported from one store and not yet imported by another.
+/// Keys in transit between two stores.
 ///
-/// A key with many versions can need several pieces, with the oldest versions first. So pieces must be imported in
-/// the order in which they were exported.
+/// A key with many versions may span several chunks, oldest versions first, so chunks must be
+/// imported in export order.
 pub struct Piece {
     parts: Vec<PiecePart>,
     bytes: usize,
@@ -19,7 +19,7 @@ pub struct Piece {
 
 struct PiecePart {
     entry: KeyEntry,
-    /// The version of the key in the base, which does not move, since all shards of a member share the base.
+    /// The key's version in the base. It does not move, since all shards share the base.
     lower: LowerVersion,
 }
 
@@ -33,13 +33,13 @@ impl fmt::Debug for Piece {
 }
 
 impl Piece {
-    /// Whether the piece has no keys, because the range had no more.
+    /// True if the range had no keys left.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// Memory of its versions.
+    /// Memory used by its versions.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -52,8 +52,8 @@ const _: () = {
 };
 
 impl Store {
-    /// Removes the first keys of `range` with all their versions, about `max_bytes` and at most one version more.
-    /// Call this repeatedly until the range has no [first key](Store::first_key). O(log n) per version.
+    /// Removes the first keys in `range` with their versions, exceeding `max_bytes` by at most one
+    /// version. Call it until the range has no [first key](Store::first_key). O(log n) per version.
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> Piece {
         let mut piece = Piece { parts: Vec::new(), bytes: 0 };
         while piece.bytes <= max_bytes
@@ -75,8 +75,8 @@ impl Store {
         piece
     }
 
-    /// Adds the keys that another store has exported. Versions that this store has already collected as garbage are
-    /// removed at once.
+    /// Adds the keys that another store exported. Garbage below this store's collection bound is
+    /// dropped immediately.
     pub fn import(&mut self, piece: Piece) {
         for PiecePart { mut entry, lower } in piece.parts {
             let mut slot = self.active.locate(entry.key());

@@ -1,9 +1,9 @@
-//! Redistributes the keys of several stores at once: at a start, the versions that each lane has written move to
-//! the lanes that own the keys.
+//! Bulk redistribution of keys at startup: moves the versions that each lane logged to the stores
+//! that own the keys.
 //!
-//! A [`Piece`](super::Piece) moves a few keys at a time out of a store that is in use. Here the stores are not in
-//! use yet. So whole ranges are removed from the indexes, and keys move with all their versions, which is much
-//! faster.
+//! A [`Piece`](super::Piece) moves a few keys at a time out of a store that is in use. Here the
+//! stores are not in use yet, so whole ranges can be removed from the indexes and keys can move
+//! with all their versions, which is much faster.
 
 use super::Store;
 use super::index::Finger;
@@ -16,19 +16,19 @@ use crate::keys::{KeyRange, Revision};
 const STAYS: u32 = u32::MAX;
 
 impl Store {
-    /// Moves every key to the store that owns it. `owners` has all keys as ranges in order, each with the number of
-    /// its store. If several stores have a key, the owner gets all versions. Returns for each store whether it got
-    /// any.
+    /// Moves every key to the store that owns it, merging the versions of a key found in several
+    /// stores. `owners` partitions the key space into sorted ranges, each with a store index.
+    /// Returns whether each store received any keys.
     ///
-    /// O(log n) for each key that moves, and O(versions) for each store that loses any.
+    /// O(log n) per moved key, plus O(versions) per store that loses keys.
     ///
     /// # Panics
-    /// If a store was frozen or collected before.
+    /// If a store is frozen or has been garbage collected.
     pub fn redistribute(stores: &mut [&mut Store], owners: &[(KeyRange, u16)]) -> Vec<bool> {
         for store in &*stores {
-            assert!(store.frozen.is_none() && store.collected() == Revision::ZERO, "in use");
+            assert!(store.frozen.is_none() && store.collected() == Revision::ZERO, "store in use");
         }
-        let mut came: Vec<Vec<(Position, SlotId)>> = vec![Vec::new(); stores.len()];
+        let mut incoming: Vec<Vec<(Position, SlotId)>> = vec![Vec::new(); stores.len()];
         for from in 0..stores.len() {
             let mut going = stores[from].active.dismiss(|to| usize::from(to) != from, owners);
             if going.is_empty() {
@@ -47,21 +47,21 @@ impl Store {
                 let number = given[slot as usize];
                 if number != STAYS {
                     let MovingKey { to, slot, .. } = going[number as usize];
-                    came[usize::from(to)].push((position, slot));
+                    incoming[usize::from(to)].push((position, slot));
                 }
                 number == STAYS
             });
         }
-        let got = came.iter().map(|came| !came.is_empty()).collect();
-        for (store, came) in stores.iter_mut().zip(came) {
-            let highest = came.iter().map(|(position, _)| position.0).max();
+        let received = incoming.iter().map(|incoming| !incoming.is_empty()).collect();
+        for (store, incoming) in stores.iter_mut().zip(incoming) {
+            let highest = incoming.iter().map(|(position, _)| position.0).max();
             store.highest = store.highest.max(highest.unwrap_or(Revision::ZERO));
-            store.active.revisions.extend(came);
+            store.active.revisions.extend(incoming);
             if store.active.keys() == 0 {
-                // Frees the memory.
+                // Free the memory.
                 store.active = Layer::new();
             }
         }
-        got
+        received
     }
 }

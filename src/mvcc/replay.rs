@@ -1,5 +1,7 @@
-//! Installs many versions at once, at a start. They are sorted by key, so that each search in the index finds most of
-//! its data in the processor's cache. One thread can fill a batch while another one installs the batch before.
+//! Applies versions in batches during recovery.
+//!
+//! A batch is sorted by key, so that index searches mostly hit the CPU cache. One thread can fill a
+//! batch while another applies the previous one.
 
 use std::sync::Arc;
 
@@ -9,39 +11,37 @@ use super::version::{Pack, Position, Version, VersionStats};
 use super::{Store, VERSION_BYTES};
 use crate::keys::{LeaseId, Revision};
 
-/// Changes of keys in ascending order of their positions.
+/// Key changes in ascending position order.
 #[derive(Debug, Default)]
 pub struct Batch {
     keys: Vec<u8>,
     versions: Pack,
     changes: Vec<BatchVersion>,
-    /// Indexes of `changes`, sorted by key, then by position; empty before [`Batch::sort`].
+    /// Indexes into `changes`, sorted by key and then position. Empty until [`Batch::sort`].
     order: Vec<u32>,
     bytes: usize,
     binds: bool,
 }
 
-/// A new version, by the offsets of its key and its data.
+/// A version, as offsets into the batch's key and version buffers.
 #[derive(Clone, Copy, Debug)]
 struct BatchVersion {
     at: Position,
     key_at: u32,
     key_len: u32,
     version_at: u32,
-    /// Stored here, so that the version itself need not be read to install it.
+    /// Cached so that applying the version need not read it.
     stats: VersionStats,
     /// Whether the version creates the key.
     is_first: bool,
 }
 
 impl Batch {
-    /// Creates a batch with space for versions of `bytes` bytes.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Batch {
         Batch { versions: Pack::with_capacity(bytes), ..Batch::default() }
     }
 
-    /// Adds a version of `key` with a value.
     pub fn put(
         &mut self,
         at: Position,
@@ -56,7 +56,6 @@ impl Batch {
         self.push(at, key, place, version == 1);
     }
 
-    /// Adds a tombstone of `key`.
     pub fn delete(&mut self, at: Position, key: &[u8]) {
         let place = self.versions.tombstone(at);
         self.push(at, key, place, false);
@@ -81,7 +80,7 @@ impl Batch {
         self.bytes
     }
 
-    /// About how much memory the versions need when they are installed.
+    /// Approximate memory that the versions need once applied.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         (self.bytes + self.changes.len() * VERSION_BYTES) as u64
@@ -93,7 +92,7 @@ impl Batch {
         self.binds
     }
 
-    /// Sorts the versions by key. [`Store::install_all`] does this if it was not done before.
+    /// Sorts the versions by key. [`Store::install_all`] calls this if needed.
     pub fn sort(&mut self) {
         let Some(first) = self.changes.first() else { return };
         if !self.order.is_empty() {
@@ -105,16 +104,16 @@ impl Batch {
             .changes
             .iter()
             .fold(first.len(), |skip, change| shared(&first[..skip], self.key(change)));
-        // Hint and index are combined in one number, so that a comparison is fast.
+        // Pack hint and index into one integer for fast comparisons.
         let hinted = |number: u32| (hint(&key(number)[skip..]), number);
         let order = (0..self.changes.len() as u32).map(hinted);
         let mut order: Vec<u128> =
             order.map(|(hint, number)| u128::from(hint) << 32 | u128::from(number)).collect();
         order.sort_unstable();
         let mut order: Vec<u32> = order.into_iter().map(|of| of as u32).collect();
-        let is_hinted_alike = |a: &u32, b: &u32| hinted(*a).0 == hinted(*b).0;
-        for alike in order.chunk_by_mut(is_hinted_alike).filter(|alike| alike.len() > 1) {
-            alike.sort_unstable_by(|a, b| key(*a).cmp(key(*b)).then(a.cmp(b)));
+        let has_same_hint = |a: &u32, b: &u32| hinted(*a).0 == hinted(*b).0;
+        for run in order.chunk_by_mut(has_same_hint).filter(|run| run.len() > 1) {
+            run.sort_unstable_by(|a, b| key(*a).cmp(key(*b)).then(a.cmp(b)));
         }
         self.order = order;
     }
@@ -125,7 +124,7 @@ impl Batch {
 }
 
 impl Store {
-    /// Installs all versions of a batch. They share one allocation, which is freed with the last of them.
+    /// Applies a batch. Its versions share one allocation, which is freed with the last of them.
     pub fn install_all(&mut self, mut batch: Batch) {
         let Some(first) = batch.changes.first() else { return };
         assert!(first.at.0 > self.floor(), "{:?} is not above the frozen layer", first.at);
@@ -157,7 +156,7 @@ impl Store {
     }
 }
 
-/// The first eight bytes, filled up with zeros. Hints have the same order as the keys.
+/// The first eight bytes, zero-padded. Hints preserve key order.
 fn hint(key: &[u8]) -> u64 {
     let mut eight = [0; 8];
     let len = key.len().min(8);

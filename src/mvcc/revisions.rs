@@ -1,4 +1,4 @@
-//! The revision index of a layer: the position of every version, and the slot of its key.
+//! A layer's revision index, which maps each version's position to its key's slot.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -7,21 +7,21 @@ use super::slots::SlotId;
 use super::version::Position;
 use crate::keys::Revision;
 
-/// The highest number of entries in a chunk, 16 bytes each. To remove one moves at most 2 KiB.
+/// Maximum entries per chunk. Entries are 16 bytes, so a removal moves at most 2 KiB.
 const CHUNK_MAX: usize = 128;
-/// A chunk with fewer entries is joined with the next or previous one, if both together have at most
+/// A chunk with fewer entries is merged with a neighbor, if the result has at most
 /// [`CHUNK_JOINED_MAX`].
 const CHUNK_MIN: usize = 32;
-/// Less than a full chunk, so that a joined chunk does not split at the next insert.
+/// Less than a full chunk, so that a merged chunk does not split on the next insert.
 const CHUNK_JOINED_MAX: usize = 96;
 
-/// Positions in ascending order, in sorted chunks.
+/// A sorted list of positions, stored in chunks.
 ///
-/// Nearly all inserts are at or near the end, so chunks are full and an entry takes 17 bytes. A `BTreeMap` of
-/// positions would take twice as much. Insert, remove and seek are O(log n).
+/// Nearly all inserts are at or near the end, so chunks are full and an entry takes 17 bytes, half
+/// as much as in a `BTreeMap`. Insert, remove and seek are O(log n).
 pub(super) struct Revisions {
-    /// The chunks, by lower bounds: the bound of a chunk is not above its first position, and above all positions of
-    /// the previous chunk.
+    /// Each chunk is keyed by a lower bound: at most its first position, and above every position
+    /// in the previous chunk.
     chunks: BTreeMap<Position, Vec<RevisionEntry>>,
     len: usize,
 }
@@ -54,7 +54,8 @@ impl Revisions {
     pub(super) fn insert(&mut self, position: Position, slot: SlotId) {
         self.len += 1;
         let entry = RevisionEntry { revision: position.0, sub: position.1, slot };
-        // Nearly always the position is the highest one. This saves the search in the map, which is the largest cost.
+        // Fast path: the position is almost always the highest. This skips the map search, which
+        // dominates the cost.
         if let Some(mut last) = self.chunks.last_entry()
             && last.get().len() < CHUNK_MAX
             && last.get().last().is_some_and(|newest| newest.position() < position)
@@ -86,7 +87,7 @@ impl Revisions {
     }
 
     pub(super) fn remove(&mut self, position: Position) {
-        let (&name, chunk) =
+        let (&bound, chunk) =
             self.chunks.range_mut(..=position).next_back().expect("a known position");
         let at = chunk.partition_point(|e| e.position() < position);
         assert_eq!(chunk.get(at).map(RevisionEntry::position), Some(position), "a known position");
@@ -94,11 +95,11 @@ impl Revisions {
         self.len -= 1;
         let left = chunk.len();
         if left < CHUNK_MIN {
-            self.join(name, left);
+            self.join(bound, left);
         }
     }
 
-    /// Removes the versions for which `stays` returns false. It is called in ascending order.
+    /// Keeps the versions for which the predicate returns true, visiting them in ascending order.
     pub(super) fn retain(&mut self, mut stays: impl FnMut(Position, SlotId) -> bool) {
         self.chunks.retain(|_, chunk| {
             chunk.retain(|entry| stays(entry.position(), entry.slot));
@@ -107,20 +108,21 @@ impl Revisions {
         self.len = self.chunks.values().map(Vec::len).sum();
     }
 
-    /// Adds many versions, in any order: O(log n) for each if they are few, otherwise O(n) for all together.
-    pub(super) fn extend(&mut self, mut came: Vec<(Position, SlotId)>) {
-        came.sort_unstable_by_key(|(position, _)| *position);
-        let mut came = came.into_iter().peekable();
-        if came.len() > self.len / 16 {
+    /// Adds versions in any order. O(log n) each if they are few, otherwise O(n) in total.
+    pub(super) fn extend(&mut self, mut entries: Vec<(Position, SlotId)>) {
+        entries.sort_unstable_by_key(|(position, _)| *position);
+        let mut entries = entries.into_iter().peekable();
+        if entries.len() > self.len / 16 {
             let all = std::mem::replace(self, Revisions::new());
             for entry in all.chunks.into_values().flatten() {
-                while let Some((position, slot)) = came.next_if(|(at, _)| *at < entry.position()) {
+                while let Some((position, slot)) = entries.next_if(|(at, _)| *at < entry.position())
+                {
                     self.insert(position, slot);
                 }
                 self.insert(entry.position(), entry.slot);
             }
         }
-        came.for_each(|(position, slot)| self.insert(position, slot));
+        entries.for_each(|(position, slot)| self.insert(position, slot));
     }
 
     pub(super) fn last(&self) -> Option<(Position, SlotId)> {
@@ -128,20 +130,21 @@ impl Revisions {
         chunk.last().map(|e| (e.position(), e.slot))
     }
 
-    /// Memory of the index: chunks are full where writes come in order.
+    /// The index's memory usage, assuming full chunks.
     pub(super) fn bytes(&self) -> usize {
-        // Besides the entries, a key and a `Vec` in the map, whose nodes are at least two thirds full.
+        // Besides the entries, a key and a `Vec` in the map, whose nodes are at least two thirds
+        // full.
         let per_chunk = CHUNK_MAX * size_of::<RevisionEntry>() + 16 + 60;
         self.chunks.len() * per_chunk
     }
 
-    /// About how many versions there are from `from` through `through`. Counts whole chunks, so the result can be
-    /// too high, and stops at `enough`.
+    /// Estimates the number of versions in `from..=through`, stopping at `enough`. Counts whole
+    /// chunks, so it may overestimate.
     pub(super) fn about(&self, from: Position, through: Revision, enough: usize) -> usize {
-        let name = self.chunks.range(..=from).next_back().map_or(from, |(name, _)| *name);
+        let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
         let mut count = 0;
-        for (name, chunk) in self.chunks.range(name..) {
-            if name.0 > through || count >= enough {
+        for (bound, chunk) in self.chunks.range(bound..) {
+            if bound.0 > through || count >= enough {
                 break;
             }
             count += chunk.len();
@@ -149,11 +152,11 @@ impl Revisions {
         count
     }
 
-    /// The versions from `from` on, ascending.
+    /// The versions at or after `from`, ascending.
     pub(super) fn from(&self, from: Position) -> impl Iterator<Item = (Position, SlotId)> {
-        let name = self.chunks.range(..=from).next_back().map_or(from, |(name, _)| *name);
+        let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
         let mut skip = true;
-        self.chunks.range(name..).flat_map(move |(_, chunk)| {
+        self.chunks.range(bound..).flat_map(move |(_, chunk)| {
             let first = if skip { chunk.partition_point(|e| e.position() < from) } else { 0 };
             // Only the first chunk can have positions below `from`.
             skip = false;
@@ -161,7 +164,7 @@ impl Revisions {
         })
     }
 
-    /// The versions of the revisions above `above` up to `through`, ascending.
+    /// The versions with revisions in `(above, through]`, ascending.
     pub(super) fn between(
         &self,
         above: Revision,
@@ -172,10 +175,11 @@ impl Revisions {
     }
 
     fn insert_first(&mut self, entry: RevisionEntry) {
-        // The position is below all chunks. It goes into the first one, if there is room, which gets a new key.
+        // The position precedes all chunks. If the first chunk has room, insert it there and rekey
+        // the chunk.
         match self.chunks.first_key_value() {
             Some((_, chunk)) if chunk.len() < CHUNK_MAX => {
-                let (_, mut chunk) = self.chunks.pop_first().expect("just seen");
+                let (_, mut chunk) = self.chunks.pop_first().expect("the chunk exists");
                 chunk.insert(0, entry);
                 self.chunks.insert(entry.position(), chunk);
             }
@@ -184,33 +188,33 @@ impl Revisions {
     }
 
     fn new_chunk(&mut self, entries: Vec<RevisionEntry>) {
-        let name = entries.first().expect("a chunk has entries").position();
-        self.chunks.insert(name, entries);
+        let bound = entries.first().expect("a chunk has entries").position();
+        self.chunks.insert(bound, entries);
     }
 
-    /// Joins a small chunk with the next or previous one, if there is room. Removes it if it is empty.
-    fn join(&mut self, name: Position, len: usize) {
+    /// Merges a small chunk with a neighbor if there is room, or removes it if it is empty.
+    fn join(&mut self, bound: Position, len: usize) {
         if len == 0 {
-            self.chunks.remove(&name);
+            self.chunks.remove(&bound);
             return;
         }
         let room = CHUNK_JOINED_MAX - len;
-        let above = self.chunks.range((Bound::Excluded(name), Bound::Unbounded)).next();
+        let above = self.chunks.range((Bound::Excluded(bound), Bound::Unbounded)).next();
         if let Some((&above, chunk)) = above
             && chunk.len() <= room
         {
-            let upper = self.chunks.remove(&above).expect("just seen");
-            self.chunks.get_mut(&name).expect("the small chunk").extend(upper);
+            let upper = self.chunks.remove(&above).expect("the chunk exists");
+            self.chunks.get_mut(&bound).expect("the small chunk").extend(upper);
             return;
         }
-        let below = self.chunks.range(..name).next_back();
+        let below = self.chunks.range(..bound).next_back();
         if let Some((&below, chunk)) = below
             && chunk.len() <= room
         {
-            let upper = self.chunks.remove(&name).expect("the small chunk");
-            self.chunks.get_mut(&below).expect("just seen").extend(upper);
+            let upper = self.chunks.remove(&bound).expect("the small chunk");
+            self.chunks.get_mut(&below).expect("the chunk exists").extend(upper);
         } else {
-            self.chunks.get_mut(&name).expect("the small chunk").shrink_to(CHUNK_MIN);
+            self.chunks.get_mut(&bound).expect("the small chunk").shrink_to(CHUNK_MIN);
         }
     }
 }

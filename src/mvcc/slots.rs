@@ -1,24 +1,23 @@
-//! The keys of a layer with their versions, in numbered slots. The key index and the revision index refer to a
-//! key by its four-byte slot number.
+//! A slab that holds a layer's keys and their versions. The key index and the revision index refer
+//! to a key by its four-byte slot ID.
 
 use std::collections::VecDeque;
 
 use super::version::{Position, Version, VersionRef, block_bytes};
 use crate::keys::Revision;
 
-/// Number of a slot. Valid until its entry is removed; then it is used again.
+/// Valid until the slot's entry is removed, after which the ID is reused.
 pub(super) type SlotId = u32;
 
 /// Slots are allocated in chunks of about 48 KiB, so that they never move.
 const CHUNK_ENTRIES: usize = 1024;
-/// The end of the list of free slots.
+/// Terminates the free list.
 const NONE_FREE: SlotId = SlotId::MAX;
-/// Keys up to this length are stored in the slot, without an allocation.
+/// Keys up to this length are stored inline, without an allocation.
 const INLINE_BYTES: usize = 22;
 
 const _: () = assert!(size_of::<Slot>() == 48, "the cost of a key without its version");
 
-/// All entries of a layer.
 pub(super) struct Slots {
     chunks: Vec<Vec<Slot>>,
     free: SlotId,
@@ -40,11 +39,11 @@ enum KeyBytes {
     Heap(Box<[u8]>),
 }
 
-/// The versions of one key. The newest one is separate, because most reads need only that.
+/// A key's versions. The latest is stored separately, because most reads need only that one.
 pub(super) struct Versions {
     newest: Version,
     /// All others, ascending; `None` if there are none.
-    #[expect(clippy::box_collection, reason = "a list in place takes 24 bytes more of every key")]
+    #[expect(clippy::box_collection, reason = "an inline list would add 24 bytes per key")]
     older: Option<Box<VecDeque<Version>>>,
 }
 
@@ -53,7 +52,7 @@ impl Slots {
         Slots { chunks: Vec::new(), free: NONE_FREE }
     }
 
-    /// All slot numbers are below this.
+    /// An exclusive upper bound on slot IDs.
     pub(super) fn end(&self) -> usize {
         self.chunks.len() * CHUNK_ENTRIES
     }
@@ -71,7 +70,7 @@ impl Slots {
             self.chunks.push(Vec::with_capacity(CHUNK_ENTRIES));
         }
         let before = (self.chunks.len() - 1) * CHUNK_ENTRIES;
-        let chunk = self.chunks.last_mut().expect("just made");
+        let chunk = self.chunks.last_mut().expect("a chunk was just pushed");
         chunk.push(Slot::Used(entry));
         SlotId::try_from(before + chunk.len() - 1).expect("fewer than 2^32 keys in a shard")
     }
@@ -107,14 +106,14 @@ impl Slots {
         self.get(id).key()
     }
 
-    /// Prefetches these keys and their newest versions, before the caller reads them one by one. Here the processor
-    /// loads them in parallel; otherwise the caller would wait for memory twice per key.
+    /// Prefetches these keys and their latest versions, so that the CPU loads them in parallel.
+    /// Otherwise the caller would stall on memory twice per key.
     #[inline]
     pub(super) fn prefetch(&self, ids: &[SlotId]) {
         std::hint::black_box(ids.iter().filter(|id| self.get(**id).is_live()).count());
     }
 
-    /// Memory of all slots, including free ones, without the allocations of entries.
+    /// Memory used by all slots, including free ones but excluding the entries' own allocations.
     pub(super) fn bytes(&self) -> usize {
         self.chunks.len() * block_bytes(CHUNK_ENTRIES * size_of::<Slot>())
     }
@@ -125,7 +124,7 @@ impl Slots {
 }
 
 impl KeyEntry {
-    /// An entry without a version. The caller must add one.
+    /// Creates an entry with no versions. The caller must add one.
     pub(super) fn new(key: &[u8]) -> KeyEntry {
         let key = if key.len() <= INLINE_BYTES {
             let mut bytes = [0; INLINE_BYTES];
@@ -145,12 +144,12 @@ impl KeyEntry {
         }
     }
 
-    /// The newest version, unless it is a tombstone.
+    /// The latest version, unless it is a tombstone.
     pub(super) fn live(&self) -> Option<VersionRef<'_>> {
         self.versions.newest().filter(|v| v.is_live()).map(|v| v.view(self.key()))
     }
 
-    /// The version that readers at `at` see, unless it is a tombstone.
+    /// The version visible at `at`, unless it is a tombstone.
     #[inline]
     pub(super) fn live_at(&self, at: Revision) -> Option<VersionRef<'_>> {
         self.versions.at(at).filter(|v| v.is_live()).map(|v| v.view(self.key()))
@@ -166,7 +165,7 @@ impl KeyEntry {
         (version.position() == position).then_some(version)
     }
 
-    /// Memory of all allocations, and the key and value bytes of all versions.
+    /// Returns the size of all heap allocations, and the key and value bytes of all versions.
     pub(super) fn total_bytes(&self) -> (usize, usize) {
         let all = (self.frame_bytes(), self.versions.len() * self.key().len());
         self.versions.iter().map(Version::stats).fold(all, |(heap, logical), stats| {
@@ -174,7 +173,7 @@ impl KeyEntry {
         })
     }
 
-    /// Memory of the allocations for a long key and for the list of older versions.
+    /// Heap memory used by a long key and by the list of older versions.
     pub(super) fn frame_bytes(&self) -> usize {
         let key = match &self.key {
             KeyBytes::Inline { .. } => 0,
@@ -218,7 +217,7 @@ impl Versions {
         (!self.is_empty()).then_some(&self.newest)
     }
 
-    /// The newest version up to revision `at`.
+    /// The latest version at or before `at`.
     #[inline]
     pub(super) fn at(&self, at: Revision) -> Option<&Version> {
         let newest = self.newest()?;
@@ -238,7 +237,7 @@ impl Versions {
         self.older.as_ref().map_or(0, |older| older.partition_point(|v| v.position() < position))
     }
 
-    /// Adds the newest version.
+    /// Appends a new latest version.
     pub(super) fn push(&mut self, version: Version) {
         let before = std::mem::replace(&mut self.newest, version);
         if !matches!(before, Version::Absent) {
@@ -275,7 +274,7 @@ impl Versions {
     ) -> Option<Version> {
         let older = self.older.as_mut()?;
         let version = end(older);
-        // Frees memory when most of the list is unused: the key may have had many versions only for a short time.
+        // Shrink a mostly unused list: the key may have had many versions only briefly.
         if older.is_empty() {
             self.older = None;
         } else if older.capacity() > 16 && older.len() < older.capacity() / 4 {

@@ -1,4 +1,4 @@
-//! Tests of the store: transcripts, and random tests with a model.
+//! Store tests: transcripts and randomized model tests.
 
 mod layers;
 mod memory;
@@ -13,7 +13,7 @@ pub(super) use memory::Images;
 use super::{Position, VersionRef};
 use crate::keys::{LeaseId, Revision};
 
-/// A version of a key, owned.
+/// An owned copy of a version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Row {
     pub key: Vec<u8>,

@@ -1,24 +1,24 @@
-//! Bytes on the heap, whose length is stored before them, so that the pointer has only eight bytes.
+//! A heap-allocated byte slice behind a thin pointer: the length is stored in the allocation.
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::ops::Deref;
 use std::ptr::NonNull;
 use std::slice;
 
-/// Size of the stored length.
+/// Size of the length prefix.
 pub(super) const LENGTH_BYTES: usize = size_of::<u32>();
 
-/// Immutable bytes. A `Box<[u8]>` has 16 bytes, because it stores the length beside the pointer.
+/// An immutable byte slice in 8 bytes, where a `Box<[u8]>` would take 16.
 pub(super) struct Thin(NonNull<u8>);
 
 impl Thin {
-    /// Copies both parts, one after the other. Together they must have less than 4 GiB.
+    /// Concatenates two slices, which must total less than 4 GiB.
     pub(super) fn concat(first: &[u8], second: &[u8]) -> Thin {
         let len = first.len() + second.len();
         let layout = layout(len);
         let length = u32::try_from(len).expect("less than 4 GiB").to_ne_bytes();
-        // SAFETY: the layout is not empty. The memory has room for the length and both parts, and does not
-        // overlap with them.
+        // SAFETY: the layout has non-zero size. The allocation fits the length and both parts, and
+        // does not overlap them.
         unsafe {
             let Some(start) = NonNull::new(alloc(layout)) else { handle_alloc_error(layout) };
             let mut at = start.as_ptr();
@@ -32,7 +32,7 @@ impl Thin {
 
     #[inline]
     fn length(&self) -> usize {
-        // SAFETY: the allocation begins with the length.
+        // SAFETY: the allocation starts with the length.
         let length = unsafe { self.0.cast::<[u8; LENGTH_BYTES]>().read() };
         u32::from_ne_bytes(length) as usize
     }
@@ -55,9 +55,9 @@ impl Drop for Thin {
     }
 }
 
-// SAFETY: it owns its memory alone, like a `Box`.
+// SAFETY: it owns its allocation exclusively, like a `Box`.
 unsafe impl Send for Thin {}
-// SAFETY: a shared one is only read.
+// SAFETY: shared references only allow reads.
 unsafe impl Sync for Thin {}
 
 fn layout(len: usize) -> Layout {
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_what_it_was_made_of() {
+    fn concat_round_trips() {
         let parts: [&[u8]; 4] = [b"", b"a", b"four", &[7; 5000]];
         for (first, second) in parts.iter().flat_map(|a| parts.iter().map(move |b| (a, b))) {
             assert_eq!(Thin::concat(first, second)[..], [*first, *second].concat());

@@ -1,14 +1,14 @@
-//! One version of one key: its packed bytes, and the [`VersionRef`] that readers get.
+//! A single version of a key: its packed in-memory form, and the [`VersionRef`] that readers get.
 
 use std::sync::Arc;
 
 use super::thin::{LENGTH_BYTES, Thin};
 use crate::keys::{LeaseId, Revision};
 
-/// The position of a version in the order of all writes: its revision and sub-revision.
+/// A version's place in the global write order: revision and sub-revision.
 pub type Position = (Revision, u32);
 
-/// Bits of the flag byte.
+/// Bits in the flags byte.
 const TOMBSTONE: u8 = 1;
 const FIRST: u8 = 2;
 const LEASED: u8 = 4;
@@ -18,12 +18,12 @@ const SUB_AT: usize = 8;
 const FLAGS_AT: usize = 12;
 const FIXED_BYTES: usize = 13;
 
-/// Length of the longest header.
+/// Maximum header length.
 const HEADER_BYTES_MAX: usize = FIXED_BYTES + 24;
 
-/// A version: 16 bytes, and packed bytes in an allocation of its own or in a shared one.
+/// A 16-byte handle to a version's packed bytes.
 pub(super) enum Version {
-    /// No version. Only a placeholder inside [`super::slots`].
+    /// A placeholder, used only inside [`super::slots`].
     Absent,
     /// The version has its own allocation.
     Alone(Thin),
@@ -33,18 +33,18 @@ pub(super) enum Version {
 
 const _: () = assert!(size_of::<Version>() == 16, "part of the cost of a key");
 
-/// The properties of a version that a layer adds up.
+/// The properties of a version that a layer's accounting needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VersionStats {
-    /// Whether it is a value, not a tombstone.
+    /// False for a tombstone.
     pub(super) live: bool,
     pub(super) value_bytes: u32,
-    /// Memory of its allocation, or its part of a pack.
+    /// Size of its allocation, or of its share of a pack.
     pub(super) block_bytes: u32,
 }
 
-/// Packed versions in one allocation, each after its length. The memory is freed with the last of them. A start
-/// uses packs because it installs very many versions at once.
+/// Length-prefixed versions in a single allocation, which is freed with the last of them. Recovery
+/// uses packs because it applies versions in bulk.
 #[derive(Debug, Default)]
 pub(super) struct Pack {
     bytes: Vec<u8>,
@@ -55,7 +55,7 @@ impl Pack {
         Pack { bytes: Vec::with_capacity(bytes) }
     }
 
-    /// Adds a version with a value, and returns its offset.
+    /// Adds a put and returns its offset.
     pub(super) fn put(
         &mut self,
         at: Position,
@@ -83,7 +83,7 @@ impl Pack {
         (at, VersionStats { live, value_bytes: value.len() as u32, block_bytes })
     }
 
-    /// Frees unused capacity, if that is more than half. This copies the pack.
+    /// Shrinks the allocation if more than half of it is unused. This copies the pack.
     pub(super) fn shrink(&mut self) {
         if self.bytes.len() < self.bytes.capacity() / 2 {
             self.bytes.shrink_to_fit();
@@ -144,7 +144,7 @@ impl Header {
 
 /// ```text
 /// offset  size  field
-///      0     8  modified   little-endian, as all numbers here
+///      0     8  modified   little-endian, like all integers here
 ///      8     4  sub        the sub-revision
 ///     12     1  flags      1 tombstone · 2 first version (create is modified, version is 1) · 4 has a lease
 ///     13    16  create, version   not for a tombstone or a first version
@@ -152,12 +152,11 @@ impl Header {
 ///      .   len  value             up to the end
 /// ```
 ///
-/// Most keys are written once and have no lease, so most headers have 13 bytes. With a value of 256 bytes and
-/// the length, such a version fits a 288-byte block of glibc's allocator.
+/// Most keys are written once and have no lease, so most headers are 13 bytes. With a 256-byte
+/// value and the length prefix, such a version fits in a 288-byte glibc allocation.
 struct Packed<'a>(&'a [u8]);
 
 impl Version {
-    /// A version with a value.
     pub(super) fn put(
         at: Position,
         create: Revision,
@@ -177,7 +176,7 @@ impl Version {
         match self {
             Version::Alone(bytes) => Packed(bytes),
             Version::Shared(at, pack) => pack.packed(*at),
-            Version::Absent => unreachable!("a placeholder is not read"),
+            Version::Absent => unreachable!("placeholders are never read"),
         }
     }
 
@@ -189,12 +188,11 @@ impl Version {
         self.packed().position()
     }
 
-    /// Whether this is a value, not a tombstone.
     pub(super) fn is_live(&self) -> bool {
         self.packed().is_live()
     }
 
-    /// The version as readers see it. A tombstone has only key and modified revision, as in etcd.
+    /// The version as readers see it. As in etcd, a tombstone has only a key and a mod revision.
     #[inline]
     pub(super) fn view<'a>(&'a self, key: &'a [u8]) -> VersionRef<'a> {
         self.packed().view(key)
@@ -254,38 +252,35 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// The memory that glibc's allocator uses for `len` bytes: eight more, rounded up to sixteen, at least 32.
+/// The size of a glibc allocation of `len` bytes: plus 8, rounded up to a multiple of 16, at least
+/// 32.
 pub(super) fn block_bytes(len: usize) -> usize {
     (len + 8).next_multiple_of(16).max(32)
 }
 
-/// A version as readers see it. It borrows from the store.
+/// A version as readers see it, borrowed from the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionRef<'a> {
-    /// The key.
     pub key: &'a [u8],
-    /// The value; empty for a tombstone. A live version can have an empty value, too.
+    /// Empty for a tombstone, but a live version's value can be empty too.
     pub value: &'a [u8],
     /// Revision at which the key was created; zero for a tombstone.
     pub create: Revision,
-    /// Revision of this version.
+    /// The mod revision.
     pub modified: Revision,
-    /// Sub-revision of this version.
+    /// The sub-revision.
     pub sub: u32,
-    /// Number of puts since the key was created, this one included; zero for a tombstone.
+    /// Number of puts since the key was created, including this one; zero for a tombstone.
     pub version: i64,
-    /// The lease of the key in this version.
     pub lease: LeaseId,
 }
 
 impl VersionRef<'_> {
-    /// Whether the key is deleted by this version.
     #[must_use]
     pub fn is_tombstone(&self) -> bool {
         self.version == 0
     }
 
-    /// Revision and sub-revision.
     #[must_use]
     pub fn position(&self) -> Position {
         (self.modified, self.sub)

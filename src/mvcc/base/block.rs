@@ -1,5 +1,5 @@
-//! One block of the base: sorted keys with all their versions, as columns of one archive. This file defines how a
-//! block is laid out, searched and checked.
+//! The block format of the base, and how a block is searched and verified. A block is a columnar
+//! rkyv archive of sorted keys with all their versions.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -13,39 +13,44 @@ use super::super::version::{Position, VersionRef};
 use super::row::{BlockRef, Tally, Why};
 use crate::keys::{LeaseId, Revision};
 
-/// Bits of the flags.
+/// Bits in an entry's flags byte.
 const TOMBSTONE: u8 = 1;
 const FIRST: u8 = 2;
 const LEASED: u8 = 4;
 
-/// The most bytes that a version takes in a block besides its value: `places`, `order`, flags, numbers.
+/// Upper bound on a version's size in a block, excluding its value: `places`, `order`, flags and
+/// three i64 fields.
 pub(in crate::mvcc) const VERSION_COST: usize = 16 + 4 + 1 + 24;
 
-/// Hints for each entry of `tops`: two cache lines.
+/// Hints per entry of `tops`. A group fills two cache lines.
 const GROUP: usize = 32;
 
-/// K keys in order and their V versions. The versions of a key are together, the oldest first.
+/// K sorted keys and their V versions. A key's versions are contiguous, oldest first.
 ///
 /// ```text
-/// heap       the entries of all versions, one after the other
-/// order      V × u32        numbers of the versions in the order of (revision, sub)
-/// live       ⌈K/64⌉ × u64   bit k: the newest version of key k is a value
-/// firsts     K × u32        number of the key's first version; empty if every key has one version
+/// heap       the entries of all versions, concatenated
+/// order      V × u32        version indexes, sorted by (revision, sub)
+/// live       ⌈K/64⌉ × u64   bit k: the latest version of key k is not a tombstone
+/// firsts     K × u32        index of the key's first version; empty if every key has one version
 /// places     V × (revision i64, sub u32, offset of the entry in heap u32)
 /// hints      K × u32        four bytes of the key after the common prefix, big-endian
-/// tops       ⌊K/32⌋ × u32   the last hint of each 32
+/// tops       ⌊K/32⌋ × u32   the last hint of each group of 32
 /// skip       u32            length of the common prefix of all keys
 /// goes_on    bool           the next block has newer versions of the only key
-/// continues  bool           the block before has older versions of the only key
+/// continues  bool           the previous block has older versions of the only key
 /// ```
 ///
-/// The entry of a key's first version begins with the length of the key, u32, and the key. Then every
-/// entry has a byte of flags (1 tombstone · 2 first version: create is modified, version is 1 · 4 has a
-/// lease), create and version as i64 unless one of the first two flags is set, the lease as i64 if there is
-/// one, and the value up to the end of the entry.
+/// An entry consists of:
 ///
-/// So a key with one version takes 29 bytes and one bit besides key and value. A search waits for memory five
-/// times: for the root of the archive, tops, hints, places, and the entry.
+/// - the key length (u32) and the key, only for a key's first version in the block,
+/// - a flags byte (1: tombstone; 2: create revision equals mod revision and version is 1; 4: has a
+///   lease),
+/// - create revision and version (i64 each), unless flag 1 or 2 is set,
+/// - the lease (i64), if flag 4 is set,
+/// - the value, up to the end of the entry.
+///
+/// A key with one version therefore has an overhead of 29 bytes and one bit. A lookup incurs five
+/// cache misses: the archive root, `tops`, `hints`, `places` and the entry.
 #[derive(Archive, Serialize)]
 pub(in crate::mvcc) struct Block {
     pub(in crate::mvcc) heap: Vec<u8>,
@@ -69,22 +74,22 @@ pub(in crate::mvcc) struct VersionPlace {
     pub(in crate::mvcc) at: u32,
 }
 
-const _: () = assert!(size_of::<ArchivedVersionPlace>() == 16, "the layout that is documented");
-const _: () = assert!(size_of::<ArchivedBlock>() == 62, "the layout that is documented");
+const _: () = assert!(size_of::<ArchivedVersionPlace>() == 16, "must match the documented layout");
+const _: () = assert!(size_of::<ArchivedBlock>() == 62, "must match the documented layout");
 
 /// The last hint of each group.
 pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
     hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
 }
 
-/// Appends the key, with which the entry of its first version begins.
+/// Appends the length-prefixed key that starts the entry of a key's first version.
 pub(in crate::mvcc) fn push_key(key: &[u8], heap: &mut Vec<u8>) {
-    let len = u32::try_from(key.len()).expect("a key fits a request");
+    let len = u32::try_from(key.len()).expect("keys are bounded by the request size");
     heap.extend_from_slice(&len.to_le_bytes());
     heap.extend_from_slice(key);
 }
 
-/// Appends the entry of a version, or the rest of it after the key.
+/// Appends a version's entry, except for the key.
 pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>) {
     let tombstone = version.is_tombstone();
     let first = version.version == 1 && version.create == version.modified;
@@ -101,29 +106,30 @@ pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>
     heap.extend_from_slice(version.value);
 }
 
-/// A checked block, read in place.
+/// A verified block, read in place.
 ///
-/// Nothing here panics, even if the bytes have changed since the check: an offset that is out of bounds gives an
+/// No method panics, even if the bytes change after verification: an out-of-bounds offset yields an
 /// empty key or no version.
 #[derive(Clone, Copy)]
 pub(in crate::mvcc) struct BlockView<'a> {
     block: &'a ArchivedBlock,
-    /// The first key of the row, which has the common prefix. It is more often in the cache than the block.
+    /// The first key, used for the common prefix. It comes from the descriptor, which is more
+    /// likely to be in the CPU cache than the block.
     first_key: &'a [u8],
 }
 
 impl<'a> BlockView<'a> {
-    /// A block that has passed [`BlockView::check`] before.
+    /// `bytes` must already have passed [`BlockView::check`].
     pub(super) fn trusted(bytes: &'a [u8], row: &'a BlockRef) -> BlockView<'a> {
-        // SAFETY: the caller has checked the content of this block with `BlockView::check`, which begins with rkyv's own
-        // validation of the archive, and a mapped checkpoint is never written to.
+        // SAFETY: the caller has verified this block with `BlockView::check`, which includes rkyv's
+        // validation of the archive, and a mapped checkpoint is never modified.
         let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(bytes) };
         BlockView { block, first_key: &row.first_key }
     }
 
-    /// Checks the whole block: the checksum, the archive, that all offsets are in bounds, that keys and versions
-    /// are in order, and that the content matches the row. All keys must be below `until`, and all revisions up to
-    /// `at`.
+    /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
+    /// the contents match the descriptor `row`. All keys must be below `until`, and all revisions
+    /// at most `at`.
     pub(super) fn check(
         bytes: &'a [u8],
         row: &'a BlockRef,
@@ -148,7 +154,7 @@ impl<'a> BlockView<'a> {
         self.block.hints.len()
     }
 
-    /// The size of the heap, with which the archive begins.
+    /// The size of the heap, which is at the start of the archive.
     pub(super) fn heap_bytes(&self) -> usize {
         self.block.heap.len()
     }
@@ -157,14 +163,15 @@ impl<'a> BlockView<'a> {
         self.block.places.len()
     }
 
-    /// Key number `k`.
     #[inline]
     pub(super) fn key(&self, k: usize) -> &'a [u8] {
         self.entry(self.first(k)).and_then(split_key).unwrap_or_default().0
     }
 
-    /// Compares key number `k` with `key`. Key `k` is only read if the hints are equal. Even then it is not read if
-    /// `is_ahead` says that `key` is one of the keys from `k` on, and the next key has another hint.
+    /// Compares key `k` with `key`, reading it only if the hints are equal.
+    ///
+    /// `is_ahead` promises that `key` is in the base at index `k` or later. Equal hints then prove
+    /// equality without a read, provided that the next key's hint differs.
     #[inline]
     pub(super) fn compare(&self, k: usize, key: &[u8], is_ahead: bool) -> Ordering {
         let skip = match self.compare_shared(key) {
@@ -182,7 +189,8 @@ impl<'a> BlockView<'a> {
         }
     }
 
-    /// The length of the common prefix, if `key` has it, too. Otherwise how all keys compare with `key`.
+    /// Returns the length of the block's common prefix if `key` starts with it, and otherwise how
+    /// every key in the block compares with `key`.
     #[inline]
     fn compare_shared(&self, key: &[u8]) -> Result<usize, Ordering> {
         let skip = (self.block.skip.to_native() as usize).min(self.first_key.len());
@@ -195,7 +203,7 @@ impl<'a> BlockView<'a> {
         }
     }
 
-    /// The number of `key`, or as an error that of the first key after it.
+    /// Returns the index of `key`, or `Err` with the index of the first greater key.
     #[inline]
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let skip = match self.compare_shared(key) {
@@ -204,7 +212,7 @@ impl<'a> BlockView<'a> {
             Err(_) => return Err(0),
         };
         let wanted = hint(key, skip);
-        // Counts instead of a binary search: the loads do not depend on each other, so cache lines are loaded in
+        // Count rather than binary search: the loads are independent, so cache lines are fetched in
         // parallel.
         let below = |hints: &[ArchivedU32]| {
             hints.iter().map(|h| u32::from(h.to_native() < wanted)).sum::<u32>() as usize
@@ -233,13 +241,13 @@ impl<'a> BlockView<'a> {
         self.find(key).unwrap_or_else(|at| at)
     }
 
-    /// The numbers of the versions of key number `k`.
+    /// The indexes of key `k`'s versions.
     #[inline]
     pub(super) fn versions_of(&self, k: usize) -> Range<usize> {
         self.first(k)..self.first(k + 1)
     }
 
-    /// The number of the key to which version number `v` belongs.
+    /// The index of the key that version `v` belongs to.
     pub(super) fn key_of(&self, v: usize) -> usize {
         if self.block.firsts.is_empty() {
             return v;
@@ -247,7 +255,7 @@ impl<'a> BlockView<'a> {
         self.block.firsts.partition_point(|first| first.to_native() as usize <= v).saturating_sub(1)
     }
 
-    /// Version number `v`, which must be one of key number `k`.
+    /// Decodes version `v`, which must belong to key `k`.
     #[inline]
     pub(super) fn version(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
         let (modified, sub) = self.position(v)?;
@@ -275,13 +283,13 @@ impl<'a> BlockView<'a> {
         Some(VersionRef { key, value, create, modified, sub, version, lease })
     }
 
-    /// The newest version of key number `k`.
+    /// The latest version of key `k`.
     #[inline]
     pub(super) fn newest(&self, k: usize) -> Option<VersionRef<'a>> {
         self.version(k, self.first(k + 1).checked_sub(1)?)
     }
 
-    /// The newest version of key number `k` up to `at`.
+    /// The latest version of key `k` at or before `at`.
     #[inline]
     pub(super) fn at(&self, k: usize, at: Revision) -> Option<VersionRef<'a>> {
         let versions = self.versions_of(k);
@@ -294,7 +302,7 @@ impl<'a> BlockView<'a> {
         self.version(k, versions.start + above.checked_sub(1)?)
     }
 
-    /// The version of key number `k` at exactly `position`.
+    /// The version of key `k` at exactly `position`.
     pub(super) fn version_at(&self, k: usize, position: Position) -> Option<VersionRef<'a>> {
         let mut versions = self.versions_of(k);
         while versions.start < versions.end {
@@ -314,12 +322,12 @@ impl<'a> BlockView<'a> {
         Some((Revision(place.modified.to_native()), place.sub.to_native()))
     }
 
-    /// The number of the version at index `place` in the order of revisions.
+    /// The index of the `place`-th version in revision order.
     pub(super) fn ordered(&self, place: usize) -> Option<usize> {
         number(&self.block.order, place)
     }
 
-    /// The number of versions that are before position `from`.
+    /// The number of versions before position `from`.
     pub(super) fn older(&self, from: Position) -> usize {
         let older = |v: usize| self.position(v).is_some_and(|position| position < from);
         self.block.order.partition_point(|v| older(v.to_native() as usize))
@@ -333,13 +341,12 @@ impl<'a> BlockView<'a> {
         u64::from(whole + part.count_ones())
     }
 
-    /// The entry of version number `v`.
     #[inline]
     fn entry(&self, v: usize) -> Option<&'a [u8]> {
         self.block.heap.get(self.entry_part(v)?)
     }
 
-    /// The offsets of that entry in the heap, and so in the block.
+    /// The byte range of version `v`'s entry, in both the heap and the block.
     #[inline]
     pub(super) fn entry_part(&self, v: usize) -> Option<Range<usize>> {
         let start = self.block.places.get(v)?.at.to_native() as usize;
@@ -352,7 +359,7 @@ impl<'a> BlockView<'a> {
         self.key(self.keys().saturating_sub(1))
     }
 
-    /// The number of the first version of key number `k`; for the number after the last key, that of all versions.
+    /// The index of key `k`'s first version, or the version count if `k` is one past the last key.
     #[inline]
     fn first(&self, k: usize) -> usize {
         if self.block.firsts.is_empty() {
@@ -361,7 +368,8 @@ impl<'a> BlockView<'a> {
         number(&self.block.firsts, k).unwrap_or(self.versions())
     }
 
-    /// Checks the content and returns its summary; `None` if an order or an offset is wrong.
+    /// Validates the contents and returns their summary, or `None` if an order or offset is
+    /// invalid.
     fn tally(&self) -> Option<Tally> {
         let (block, keys, versions) = (self.block, self.keys(), self.versions());
         let sized = keys > 0
@@ -405,7 +413,7 @@ impl<'a> BlockView<'a> {
         (spare.unwrap_or(0) == 0 && self.order_ascends()?).then_some(tally)
     }
 
-    /// Checks the versions of key number `k` and returns their summary.
+    /// Validates key `k`'s versions and returns their summary.
     fn check_versions(&self, k: usize) -> Option<Tally> {
         let (first, numbers) = (self.first(k), self.versions_of(k));
         let mut before: Option<Position> = None;
@@ -414,13 +422,13 @@ impl<'a> BlockView<'a> {
                 (self.position(v)?, self.version(k, v)?, self.entry(v)?);
             let rest = if v == first { split_key(entry)?.1 } else { entry };
             let flags = *rest.first()?;
-            let sound = match flags & TOMBSTONE {
+            let is_valid = match flags & TOMBSTONE {
                 0 => version.version > 0 && version.create.0 > 0,
                 _ => flags == TOMBSTONE && version.value.is_empty(),
             };
             let known = flags & !(TOMBSTONE | FIRST | LEASED) == 0;
             let leased = flags & LEASED == 0 || version.lease.is_some();
-            if !(sound && known && leased) || position.0.0 <= 0 || before >= Some(position) {
+            if !(is_valid && known && leased) || position.0.0 <= 0 || before >= Some(position) {
                 return None;
             }
             before = Some(position);
@@ -429,7 +437,7 @@ impl<'a> BlockView<'a> {
     }
 
     fn order_ascends(&self) -> Option<bool> {
-        // If the positions strictly ascend, the order has no version twice, and so it has all of them.
+        // Strictly ascending positions rule out duplicates, so `order` is a permutation.
         let mut before: Option<Position> = None;
         for place in 0..self.versions() {
             let position = self.position(self.ordered(place)?)?;
@@ -449,7 +457,6 @@ pub(in crate::mvcc) fn split_key(entry: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(u32::from_le_bytes(*len) as usize)
 }
 
-/// One number of a column.
 #[inline]
 fn number(column: &[ArchivedU32], at: usize) -> Option<usize> {
     column.get(at).map(|n| n.to_native() as usize)

@@ -1,4 +1,4 @@
-//! Reads the keys of the base in order, each with all its versions.
+//! A cursor that iterates over the base's keys in order, each with all its versions.
 
 use std::cmp::Ordering;
 
@@ -8,37 +8,36 @@ use crate::keys::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
 
-/// A position between the keys of a range. [`Cursor::peek`] does not allocate, and a step inside a block does not
-/// read the block.
+/// A cursor over a key range. [`Cursor::peek`] does not allocate, and advancing within a block does
+/// not read it.
 pub struct Cursor<'a> {
     base: &'a Base,
     /// The block of the next key.
     block: usize,
     open: Option<CurrentBlock<'a>>,
-    /// Whether a block was opened before.
+    /// Whether any block has been opened yet.
     begun: bool,
     /// The first block after the range.
     end: usize,
     range: KeyRange,
 }
 
-/// The current block.
 struct CurrentBlock<'a> {
     view: BlockView<'a>,
-    /// Number of the next key.
+    /// Index of the next key.
     next: usize,
-    /// The first key after the range.
+    /// Index of the first key after the range.
     end: usize,
-    /// How many of its keys were read, and how many skipped.
+    /// How many of the block's keys were read, and how many skipped.
     read: usize,
     passed: usize,
 }
 
-/// A key of the base with all its versions, at least one. Key and versions are only read when they are needed.
+/// A key in the base with its versions (at least one). Both are read lazily.
 #[derive(Clone, Copy)]
 pub struct KeyRef<'a> {
     base: &'a Base,
-    /// The block with its newest versions.
+    /// The block that holds its latest versions.
     block: usize,
     view: BlockView<'a>,
     number: usize,
@@ -51,29 +50,24 @@ impl<'a> Cursor<'a> {
         Cursor { base, block: blocks.start, open: None, begun: false, end: blocks.end, range }
     }
 
-    /// The next key; `None` after the last one.
-    ///
-    /// # Errors
-    /// [`Corrupt`] if its block is damaged. [`Cursor::advance`] skips such a block.
+    /// Returns the next key, or `None` at the end. If the key's block is corrupt, this fails and
+    /// [`Cursor::advance`] skips the block.
     pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, Corrupt> {
         let found = self.settle()?.map(|open| (open.view, open.next));
         let (base, block) = (self.base, self.block);
         Ok(found.map(|(view, number)| KeyRef { base, block, view, number }))
     }
 
-    /// Compares the next key with `key`; `None` after the last key.
+    /// Compares the next key with `key`. Returns `None` at the end.
     ///
-    /// It avoids to read the next key. That is nearly always possible if `is_ahead` is set: then the caller knows
-    /// that `key` is one of the next keys of the base.
-    ///
-    /// # Errors
-    /// As [`Cursor::peek`].
+    /// Avoids reading the next key where possible. That is almost always the case if `is_ahead` is
+    /// set, by which the caller promises that `key` is among the base's remaining keys.
     #[inline]
     pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Result<Option<Ordering>, Corrupt> {
         Ok(self.settle()?.map(|open| open.view.compare(open.next, key, is_ahead)))
     }
 
-    /// Moves past the key that [`Cursor::peek`] has returned, or past the block that it could not read.
+    /// Moves past the key that [`Cursor::peek`] returned, or past the block that it failed to read.
     pub fn advance(&mut self) {
         match &mut self.open {
             Some(open) => {
@@ -89,7 +83,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// As [`Cursor::advance`], for a key that was not read.
+    /// Like [`Cursor::advance`], for a key that was not read.
     #[inline]
     pub fn pass(&mut self) {
         if let Some(open) = &mut self.open {
@@ -107,7 +101,7 @@ impl<'a> Cursor<'a> {
             if self.block >= self.end {
                 return Ok(None);
             }
-            // If more keys of the last block were read than skipped, prefetch the next block.
+            // Prefetch the next block if more keys were read than skipped in the previous one.
             if before.is_some_and(|before| before.read > before.passed) {
                 self.base.will_read(self.block, 0);
             }
@@ -116,8 +110,8 @@ impl<'a> Cursor<'a> {
         Ok(self.open.as_ref())
     }
 
-    /// Opens the current block. If it has a key with versions in several blocks, moves to the last of them, and
-    /// checks them all.
+    /// Opens the current block. If its key spans several blocks, verifies them all and moves to the
+    /// last.
     fn open_block(&mut self) -> Result<(), Corrupt> {
         while self.base.blocks[self.block].keys == 0 {
             self.base.view(self.block)?;
@@ -137,7 +131,6 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> KeyRef<'a> {
-    /// The key.
     #[must_use]
     pub fn key(&self) -> &'a [u8] {
         self.view.key(self.number)
@@ -156,7 +149,7 @@ impl<'a> KeyRef<'a> {
         false
     }
 
-    /// A version by its index, from the oldest on.
+    /// The version at `index`, counting from the oldest.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<VersionRef<'a>> {
         let mut index = index;
@@ -171,13 +164,13 @@ impl<'a> KeyRef<'a> {
         if index < own.len() { self.view.version(self.number, own.start + index) } else { None }
     }
 
-    /// All versions, the oldest first.
+    /// All versions, oldest first.
     pub fn versions(&self) -> impl Iterator<Item = VersionRef<'a>> {
         let key = *self;
         (0..key.len()).map_while(move |index| key.get(index))
     }
 
-    /// The earlier blocks with older versions of the key, and the versions after these.
+    /// The earlier blocks that hold older versions of the key, and the versions in its last block.
     pub(in crate::mvcc) fn parts(
         &self,
     ) -> (&'a [BlockRef], impl Iterator<Item = VersionRef<'a>> + use<'a>) {
@@ -186,13 +179,13 @@ impl<'a> KeyRef<'a> {
         (&self.base.blocks[self.earlier()], newest)
     }
 
-    /// The newest version; it may be a tombstone.
+    /// The latest version; it may be a tombstone.
     #[must_use]
     pub fn newest(&self) -> Option<VersionRef<'a>> {
         self.view.newest(self.number)
     }
 
-    /// The newest version up to `at`; it may be a tombstone.
+    /// The latest version at or before `at`; it may be a tombstone.
     #[must_use]
     pub fn at(&self, at: Revision) -> Option<VersionRef<'a>> {
         self.view.at(self.number, at).or_else(|| {
@@ -201,7 +194,8 @@ impl<'a> KeyRef<'a> {
         })
     }
 
-    /// The earlier blocks with older versions of the key, in order. They were checked when the cursor opened the block.
+    /// The earlier blocks that hold older versions of the key. The cursor has already verified
+    /// them.
     fn earlier(&self) -> std::ops::Range<usize> {
         let mut first = self.block;
         if self.number == 0 {

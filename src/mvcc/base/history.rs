@@ -1,7 +1,7 @@
-//! Reads versions of the base in the order in which they were written.
+//! Iterates over the base's versions in write order.
 //!
-//! Every block has its own order of revisions. Here they are merged. A block is only opened when its oldest revision
-//! is reached.
+//! Each block indexes its versions by revision, and this module merges those indexes. A block is
+//! opened only when the merge reaches its oldest revision.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -12,29 +12,31 @@ use super::block::BlockView;
 use super::{Base, Corrupt};
 use crate::keys::{KeyRange, Revision};
 
-/// If the ranges have less than this part of a block's versions, these are sorted, instead of reading all versions of
-/// the block in its order.
+/// If the ranges cover less than 1/N of a block's versions, sorting those is preferred to scanning
+/// the block's revision order.
 const PICKED_SHARE: usize = 8;
 
-/// How far [`ReadAhead`] prefetches. A version counts as a page at least, so these are at most 2,048 versions.
+/// How far [`ReadAhead`] prefetches. Each version counts as at least a page, so this is at most
+/// 2,048 versions.
 const READ_AHEAD_BYTES: usize = 8 << 20;
 const PAGE_BYTES: usize = 4096;
 
-/// Iterates over versions in the order of their positions. After an error it skips the damaged block.
+/// Iterates over versions in position order. After an error it skips the corrupt block.
 ///
-/// O(log blocks) per version, and for each block a search in its order, or a sort of the versions in the ranges.
+/// O(log blocks) per version, and for each block a search in its order, or a sort of the versions
+/// in the ranges.
 pub struct History<'a> {
     base: &'a Base,
     merge: HistoryMerge,
 }
 
-/// The position of a [`History`], to continue it later on the same base.
+/// The state of a paused [`History`], valid only for the same base.
 #[derive(Debug)]
 pub struct HistoryMerge {
     ranges: Vec<KeyRange>,
     from: Position,
     through: Revision,
-    /// For each source the position of its next version. Before its block is opened, it is a lower bound of that.
+    /// The position of each source's next version, or a lower bound if its block is not open yet.
     next: BinaryHeap<Reverse<(Position, usize)>>,
     sources: Vec<BlockSource>,
 }
@@ -42,15 +44,16 @@ pub struct HistoryMerge {
 #[derive(Debug)]
 struct BlockSource {
     block: usize,
-    /// `None` before the block is opened.
+    /// `None` until the block is opened.
     walk: Option<Walk>,
 }
 
 #[derive(Debug)]
 enum Walk {
-    /// Reads the block's order from index `place` on, and skips versions whose number is not in `wanted`.
+    /// Scans the block's revision order from `place`, skipping versions whose index is not in
+    /// `wanted`.
     Order { place: usize, wanted: Vec<Range<usize>> },
-    /// The numbers of the remaining versions, the next one last.
+    /// The indexes of the remaining versions, in reverse order.
     Picked(Vec<usize>),
 }
 
@@ -80,7 +83,7 @@ impl HistoryMerge {
         }
     }
 
-    /// Finds the versions of the ranges in a block.
+    /// Chooses how to iterate over a block's versions in the ranges.
     fn walk(&self, view: BlockView<'_>) -> Walk {
         let mut wanted: Vec<Range<usize>> = Vec::with_capacity(self.ranges.len());
         for range in &self.ranges {
@@ -107,7 +110,7 @@ impl HistoryMerge {
         }
     }
 
-    /// Updates the heap after the position of its first source has changed.
+    /// Restores the heap after its top source has moved.
     fn settle(&mut self, view: BlockView<'_>) {
         let Some(Reverse((_, at))) = self.next.pop() else { return };
         let walk = self.sources[at].walk.as_mut();
@@ -125,18 +128,18 @@ impl<'a> History<'a> {
         History { base, merge }
     }
 
-    /// Returns the position, for [`Base::resume`].
+    /// Returns the iterator's state, for [`Base::resume`].
     #[must_use]
     pub fn pause(self) -> HistoryMerge {
         self.merge
     }
 
-    /// The next version, without moving past it. After an error the damaged block is skipped.
+    /// Returns the next version without advancing. After an error the corrupt block is skipped.
     pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, Corrupt>> {
         self.find(|_, view, v| view.version(view.key_of(v), v))
     }
 
-    /// Moves past the next version without reading it, and prefetches it. Returns its size in bytes.
+    /// Prefetches the next version and advances without reading it. Returns its size in bytes.
     fn prefetch(&mut self) -> Option<usize> {
         let base = self.base;
         let found = self.find(|block, view, v| {
@@ -153,7 +156,8 @@ impl<'a> History<'a> {
         found?.ok()
     }
 
-    /// Calls `read` with block and number of the next version, and skips versions for which it returns `None`.
+    /// Calls `read` with the next version's block and index, skipping versions for which it returns
+    /// `None`.
     #[inline]
     fn find<T>(
         &mut self,
@@ -184,7 +188,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Moves past the version that [`History::peek`] has returned.
+    /// Moves past the version that [`History::peek`] returned.
     pub fn advance(&mut self) {
         let Some(Reverse((_, at))) = self.merge.next.peek() else { return };
         let source = &mut self.merge.sources[*at];
@@ -200,28 +204,29 @@ impl<'a> Iterator for History<'a> {
     type Item = Result<VersionRef<'a>, Corrupt>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let shown = self.peek()?;
-        if shown.is_ok() {
+        let peeked = self.peek()?;
+        if peeked.is_ok() {
             self.advance();
         }
-        Some(shown)
+        Some(peeked)
     }
 }
 
-/// All versions of a base that does not fit in memory, in the order of their positions.
+/// Iterates in position order over all versions of a base that does not fit in memory.
 ///
-/// That order is random on the disk. So a second [`History`], which reads only the columns of the blocks, runs ahead
-/// and prefetches the entries: the disk serves many reads concurrently instead of one page fault at a time.
+/// Position order means random disk access. A second [`History`], which reads only the index
+/// columns, therefore runs ahead and prefetches the entries, so that the disk serves many reads
+/// concurrently instead of one page fault at a time.
 pub struct ReadAhead<'a> {
     reader: History<'a>,
     prefetcher: History<'a>,
-    /// The sizes of the versions between the two, and their sum.
+    /// The sizes of the versions that are prefetched but not yet read, and their sum.
     prefetched: VecDeque<usize>,
     prefetched_bytes: usize,
 }
 
 impl<'a> ReadAhead<'a> {
-    /// Begins with the oldest version.
+    /// Starts at the oldest version.
     #[must_use]
     pub fn new(base: &'a Base) -> ReadAhead<'a> {
         let all = || base.history(&[KeyRange::all()], Revision::ZERO, base.at());
@@ -246,7 +251,7 @@ impl<'a> Iterator for ReadAhead<'a> {
 }
 
 impl Walk {
-    /// The number of the next version.
+    /// The index of the next version.
     fn current(&self, view: BlockView<'_>) -> Option<usize> {
         match self {
             Walk::Picked(picked) => picked.last().copied(),
@@ -261,13 +266,13 @@ impl Walk {
         }
     }
 
-    /// Skips versions that are not in the ranges, and returns the number of the next one.
+    /// Skips versions outside the ranges, and returns the index of the next one.
     fn settle(&mut self, view: BlockView<'_>) -> Option<usize> {
         loop {
             let v = self.current(view)?;
             let Walk::Order { place, wanted } = self else { return Some(v) };
-            let behind = wanted.partition_point(|versions| versions.end <= v);
-            if wanted.get(behind).is_some_and(|versions| versions.contains(&v)) {
+            let next_range = wanted.partition_point(|versions| versions.end <= v);
+            if wanted.get(next_range).is_some_and(|versions| versions.contains(&v)) {
                 return Some(v);
             }
             *place += 1;

@@ -1,30 +1,32 @@
-//! The row of a block in the manifest: what is known of the block without reading it.
+//! Block descriptors, which are the rows of the checkpoint manifest, and block corruption errors.
 
 use crate::keys::Revision;
 use std::ops::Range;
 
 use super::super::version::VersionRef;
 
-/// The location of a block and a summary of its content: a row of the manifest.
+/// A block descriptor: the block's location and a summary of its contents. Stored as a manifest
+/// row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRef {
-    /// Number of the file.
+    /// The file ID.
     pub file: u64,
-    /// Offset of the block in the file, in bytes.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// Length of the block in bytes.
+    /// Length in bytes.
     pub len: u32,
-    /// crc32c of those bytes.
+    /// CRC-32C of the block.
     pub crc: u32,
-    /// The lowest key in the block. If the versions of one key need several blocks, these have the same first key.
+    /// The lowest key in the block. Blocks that share one key's versions have the same first key.
     pub first_key: Vec<u8>,
-    /// Keys whose newest version is in the block; zero if the next block has newer versions of its only key.
+    /// Keys whose latest version is in this block. Zero if its only key continues in the next
+    /// block.
     pub keys: u32,
-    /// Keys whose newest version is a value.
+    /// Keys whose latest version is not a tombstone.
     pub live: u32,
     /// Versions, including tombstones.
     pub versions: u32,
-    /// Keys whose newest version has a lease.
+    /// Keys whose latest version has a lease.
     pub leased: u32,
     /// Key and value bytes of all versions. A key is counted once for each version.
     pub bytes: u64,
@@ -32,13 +34,13 @@ pub struct BlockRef {
     pub oldest: Revision,
     /// The highest revision in the block.
     pub newest: Revision,
-    /// The lowest compaction revision that would remove a version from the block; [`Revision::MAX`] if there is
-    /// none.
+    /// The lowest compaction revision that would remove a version from the block; [`Revision::MAX`]
+    /// if there is none.
     pub garbage_from: Revision,
 }
 
 impl BlockRef {
-    /// The range of the file that contains the block.
+    /// The block's byte range in its file.
     #[must_use]
     pub fn part(&self) -> Range<usize> {
         let start = self.offset as usize;
@@ -46,45 +48,42 @@ impl BlockRef {
     }
 }
 
-/// A block is damaged or missing.
+/// A block is corrupt or missing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} at byte {offset} of file {file}: {why}")]
 pub struct Corrupt {
-    /// Number of the file.
+    /// The file ID.
     pub file: u64,
-    /// Number of the block in key order.
+    /// The block's index in key order.
     pub block: usize,
-    /// Offset of the block in the file, in bytes.
+    /// Byte offset of the block in the file.
     pub offset: u64,
-    /// What is wrong with it.
     pub why: Why,
 }
 
-/// What is wrong with a block.
+/// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Why {
-    /// The file does not exist.
     #[error("the file is missing")]
     Missing,
-    /// The file is shorter than the row says.
-    #[error("it ends behind the end of the file")]
+    /// The file is shorter than the descriptor requires.
+    #[error("it extends past the end of the file")]
     Truncated,
-    /// The rows are not in the order of their keys.
+    /// The descriptors are not in key order.
     #[error("its first key is out of order")]
     OutOfOrder,
-    /// The bytes have changed since they were written.
     #[error("wrong checksum")]
     Checksum,
-    /// The checksum is right, but the bytes are not a block.
-    #[error("not an archive of a block")]
+    /// The checksum matches, but the bytes are not a valid archive.
+    #[error("not a valid block archive")]
     Archive,
-    /// The checksum is right, but keys, versions or offsets are not valid.
+    /// The checksum matches, but keys, versions or offsets are invalid.
     #[error("keys or versions out of order or out of bounds")]
     Content,
-    /// The block is valid, but does not match its row.
-    #[error("it holds something else than its row says")]
+    /// The block is valid, but does not match its descriptor.
+    #[error("its contents do not match the manifest")]
     Row,
-    /// The disk returns an error.
+    /// An I/O error.
     #[error("the disk cannot read it")]
     Unreadable,
 }
@@ -101,7 +100,7 @@ impl Why {
         Why::Unreadable,
     ];
 
-    /// The state of a block with this damage.
+    /// Encodes this as a block state.
     pub(super) fn state(self) -> u8 {
         super::BAD + self as u8
     }
@@ -111,7 +110,7 @@ impl Why {
     }
 }
 
-/// The summary of some keys, for a row or to be compared with one.
+/// Statistics over a run of keys, used to fill in or verify a block descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::mvcc) struct Tally {
     pub(in crate::mvcc) keys: u32,
@@ -132,7 +131,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// The summary of one key with these versions, which must ascend.
+    /// The statistics of a single key. `versions` must be ascending.
     pub(in crate::mvcc) fn of<'a>(
         key: &[u8],
         versions: impl Iterator<Item = VersionRef<'a>>,
@@ -140,11 +139,11 @@ impl Tally {
         let mut tally = Tally { keys: 1, ..Tally::default() };
         for version in versions {
             tally.garbage_from = match tally.versions {
-                // The compaction after a tombstone removes it.
+                // A compaction at any later revision removes a tombstone.
                 0 if version.is_tombstone() => version.modified.next(),
                 0 => Revision::MAX,
-                // A value is garbage from the revision that replaced it on, or from the next one, if one revision
-                // has written both.
+                // A value becomes garbage at the revision that replaces it, or one later if both
+                // were written in the same revision.
                 1 if tally.garbage_from == Revision::MAX => {
                     version.modified.max(tally.newest.next())
                 }
@@ -160,12 +159,11 @@ impl Tally {
         tally
     }
 
-    /// For a block whose key has newer versions in the next block: the key is counted there.
+    /// Adjusts for a key that continues in the next block, and is counted there.
     pub(in crate::mvcc) fn part(self) -> Tally {
         Tally { keys: 0, live: 0, leased: 0, ..self }
     }
 
-    /// Adds the summary of other keys.
     pub(in crate::mvcc) fn merge(&mut self, other: &Tally) {
         self.keys += other.keys;
         self.live += other.live;
@@ -177,11 +175,11 @@ impl Tally {
         self.garbage_from = self.garbage_from.min(other.garbage_from);
     }
 
-    /// Whether this is equal to a row. If a key is in several blocks, `garbage_from` depends on all of them and is not
-    /// compared.
+    /// Whether this matches the descriptor `row`. If a key spans `several` blocks, `garbage_from`
+    /// depends on all of them and is not compared.
     pub(super) fn agrees(&self, row: &BlockRef, several: bool) -> bool {
         let garbage_from = if several { row.garbage_from } else { self.garbage_from };
-        let said = Tally {
+        let expected = Tally {
             keys: row.keys,
             live: row.live,
             versions: row.versions,
@@ -191,6 +189,6 @@ impl Tally {
             newest: row.newest,
             garbage_from: row.garbage_from,
         };
-        said == Tally { garbage_from, ..*self }
+        expected == Tally { garbage_from, ..*self }
     }
 }

@@ -1,4 +1,4 @@
-//! The base against a model, and against every kind of damage.
+//! Tests the base against a model, and with every kind of corruption.
 
 mod damage;
 mod layout;
@@ -17,7 +17,7 @@ use crate::mvcc::{Position, Store, VersionRef};
 use crate::redo::Change;
 use crate::sim::Random;
 
-/// The sizes that are used in production.
+/// The block sizes used in production.
 const SIZES_AS_WRITTEN: BlockSizes = BlockSizes { block: 256 << 10, part: 64 << 20 };
 
 impl Row {
@@ -54,7 +54,7 @@ impl Model {
         self.keys.get(key)?.last()
     }
 
-    /// Removes the garbage of a compaction at `at`.
+    /// Removes the versions that a compaction at `at` makes garbage.
     fn compact(&mut self, at: Revision) {
         for rows in self.keys.values_mut() {
             let wrote = rows.iter().any(|row| row.at.0 == at);

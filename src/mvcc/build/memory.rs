@@ -1,20 +1,18 @@
-//! A file of blocks in memory, for the simulation, tests and benchmarks.
+//! An in-memory block sink, for the simulation, tests and benchmarks.
 
 use std::convert::Infallible;
 
 use super::Sink;
 
-/// One file.
+/// A single in-memory file.
 #[derive(Debug)]
 pub struct Memory {
-    /// Its number.
+    /// The file ID.
     pub file: u64,
-    /// Its content.
     pub bytes: Vec<u8>,
 }
 
 impl Memory {
-    /// An empty file with this number.
     #[must_use]
     pub fn new(file: u64) -> Memory {
         Memory { file, bytes: Vec::new() }

@@ -1,5 +1,5 @@
-//! Builds the image of a member's data: merges the frozen layers of all shards with the older base. Of the base, it
-//! reads only blocks that change.
+//! Builds a member's checkpoint image by merging all shards' frozen layers into the old base. Only
+//! the base blocks that change are read.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,22 +10,22 @@ use super::super::version::VersionRef;
 use super::{Builder, Sink};
 use crate::keys::{KeyRange, Revision};
 
-/// Keys that are read from a layer at once.
+/// Keys read from a layer per batch.
 const BATCH_KEYS: usize = 256;
 
 /// A sorted list of keys with their versions.
 pub trait Sorted {
-    /// Appends all versions of the next `most` keys from `from` on: keys in order, the versions of each ascending.
-    /// Appends nothing if there are no more keys.
-    fn read<'a>(&'a self, from: &[u8], most: usize, out: &mut Vec<VersionRef<'a>>);
+    /// Appends all versions of the first `max` keys at or after `from`, sorted by key and then by
+    /// position. Appends nothing if no keys remain.
+    fn read<'a>(&'a self, from: &[u8], max: usize, out: &mut Vec<VersionRef<'a>>);
 }
 
 impl Sorted for Layer {
-    fn read<'a>(&'a self, from: &[u8], most: usize, out: &mut Vec<VersionRef<'a>>) {
-        let mut slots = Vec::with_capacity(most);
+    fn read<'a>(&'a self, from: &[u8], max: usize, out: &mut Vec<VersionRef<'a>>) {
+        let mut slots = Vec::with_capacity(max);
         self.visit(&KeyRange { start: from.to_vec(), end: None }, false, &mut |slot, _| {
             slots.push(slot);
-            slots.len() < most
+            slots.len() < max
         });
         for slot in slots {
             let entry = self.slots.get(slot);
@@ -38,25 +38,25 @@ impl Sorted for Layer {
 /// Why an image could not be built.
 #[derive(Debug, thiserror::Error)]
 pub enum Error<E: std::error::Error + 'static> {
-    /// A block could not be stored.
     #[error("cannot store a block")]
     Sink(#[source] E),
-    /// A block of the older base that must be read is damaged.
+    /// A block of the old base that had to be read is corrupt.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
 }
 
-/// Builds the blocks with all versions of `layers` and `base`, without the garbage of a compaction at `compacted`, and
-/// returns their rows in key order.
+/// Builds blocks from all versions in `layers` and `base`, dropping the garbage of a compaction at
+/// `compacted`. Returns the block descriptors in key order.
 ///
-/// No key is in two layers, and the versions of the layers are newer than those of the base. A block of the base is
-/// reused without being read if no layer has a key in its range and it has no garbage. Only after a very small block
-/// it is rewritten, to join both. If a key has several blocks, all but the last one are also reused when it has new
-/// versions.
+/// The layers must have disjoint keys, and their versions must be newer than the base's.
+///
+/// A base block is reused unread if it has no garbage and no layer has a key in its range, unless
+/// it follows an undersized block and is merged with that. If a multi-block key gets new versions,
+/// only its last block is rewritten.
 ///
 /// # Errors
-/// Those of the sink, and [`Error::Corrupt`] if a block that must be rewritten is damaged. Then the stored
-/// blocks are useless.
+/// Sink errors, and [`Error::Corrupt`] if a block that must be rewritten is corrupt. The blocks
+/// stored so far are then unusable.
 pub fn image<S: Sink, L: Sorted + ?Sized>(
     sink: &mut S,
     base: Option<&Base>,
@@ -77,14 +77,14 @@ pub(in crate::mvcc) fn feed<S: Sink, L: Sorted + ?Sized>(
         let mut next = 0;
         while next < base.blocks().len() {
             let left = &base.blocks()[next..];
-            // If a key has several blocks, handle them together.
+            // Handle the blocks of a multi-block key together.
             let whole = left.iter().take_while(|row| row.keys == 0).count() + 1;
             let (blocks, rest) = left.split_at(whole);
             let until = rest.first().map(|next| next.first_key.as_slice());
             let changes = merge.key().is_some_and(|key| until.is_none_or(|until| key < until));
             let has_garbage = blocks.iter().any(|row| row.garbage_from <= compacted);
             if changes || has_garbage || builder.is_small() {
-                // Check them again, even if they were checked before: damaged bytes must not get a new checksum.
+                // Always verify again: corrupt bytes must not get a fresh checksum.
                 let copied = if has_garbage { next } else { next + whole - 1 };
                 (copied..next + whole).try_for_each(|number| base.check_block(number))?;
                 let start = blocks[0].first_key.clone();
@@ -109,8 +109,8 @@ pub(in crate::mvcc) fn feed<S: Sink, L: Sorted + ?Sized>(
     builder.finish().map_err(Error::Sink)
 }
 
-/// Adds the keys of the base in `range`, and those of the layers up to its end. If a key has several blocks, all of them
-/// are copied only if the range has garbage.
+/// Adds the base's keys in `range`, merged with the layers' keys up to the end of the range. A
+/// multi-block key is copied in full only if the range has garbage.
 fn rewrite<'a, S: Sink, L: Sorted + ?Sized>(
     builder: &mut Builder<'_, S>,
     base: &'a Base,
@@ -133,7 +133,7 @@ fn rewrite<'a, S: Sink, L: Sorted + ?Sized>(
             if has_garbage {
                 versions.extend(below.versions());
             } else {
-                // All versions of a key can be much more than there is memory for.
+                // A key's full history can far exceed the available memory.
                 let (older, newest) = below.parts();
                 for block in older {
                     builder.reuse(block.clone()).map_err(Error::Sink)?;

@@ -1,4 +1,4 @@
-//! Sizes of blocks, and the garbage of a compaction.
+//! Tests of block sizing, block reuse and garbage removal.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +19,7 @@ fn version<'a>(key: &'a [u8], modified: i64, sub: u32, value: Option<&'a [u8]>) 
 }
 
 #[test]
-fn the_lowest_compaction_that_removes_something_is_known() {
+fn garbage_from_is_the_lowest_compaction_that_removes_a_version() {
     let mut random = Random::new(5);
     for _ in 0..5_000 {
         let (mut at, mut sub, mut versions) = (1, 0, Vec::new());
@@ -33,12 +33,12 @@ fn the_lowest_compaction_that_removes_something_is_known() {
         let lowest = (0..at + 3).find(removes).map_or(Revision::MAX, Revision);
         let tally = Tally::of(b"k", versions.iter().copied());
         assert_eq!(tally.garbage_from, lowest, "{versions:?}");
-        // And every later one removes something too.
+        // Every later compaction removes something too.
         assert!((lowest.0.min(at + 3)..at + 3).all(|c| removes(&c)), "{versions:?}");
     }
 }
 
-/// A store with keys `numbers`, values of `len` bytes, written from revision `at` on.
+/// A store with the keys `numbers` and `len`-byte values, written starting at revision `at`.
 fn store(numbers: impl IntoIterator<Item = usize>, len: usize, at: i64) -> Store {
     let mut store = Store::new();
     for (n, number) in numbers.into_iter().enumerate() {
@@ -53,7 +53,7 @@ fn small(base: &Base) -> usize {
 }
 
 #[test]
-fn blocks_are_of_about_the_same_size_and_stay_so() {
+fn block_sizes_stay_uniform_across_checkpoints() {
     let mut images = Images::default();
     let mut at = 2;
     let mut write = |images: &mut Images, numbers: Vec<usize>, len: usize| {
@@ -72,14 +72,14 @@ fn blocks_are_of_about_the_same_size_and_stay_so() {
         let base = write(&mut images, (0..50).map(|n| 400_000 + round * 100 + n).collect(), 256);
         assert_eq!(small(&base), 0);
     }
-    // A block that gets small is joined with the next one, although that has not changed.
+    // A block that shrinks is merged with the next one, even though that is unchanged.
     let mut layer = Store::new();
     let rows = images.base().expect("built").blocks().to_vec();
     let range = KeyRange { start: rows[5].first_key.clone(), end: Some(rows[6].first_key.clone()) };
     let base = images.base().expect("built").clone();
     let mut cursor = base.cursor(&range);
     let mut left = 3;
-    while let Some(key) = cursor.peek().expect("whole") {
+    while let Some(key) = cursor.peek().expect("intact") {
         if left == 0 {
             layer.delete((Revision(at), 0), key.key());
             at += 1;
@@ -110,11 +110,11 @@ fn a_new_version_rewrites_only_the_last_block_of_its_key() {
     let after = write(100, 101, 0);
     assert_eq!(before[..before.len() - 1], after[..before.len() - 1]);
     let compacted = write(101, 102, 50);
-    assert!(compacted.iter().all(|row| row.file == 3), "all of it was garbage or moved");
+    assert!(compacted.iter().all(|row| row.file == 3), "every block was dropped or rewritten");
 }
 
 #[test]
-fn large_values_have_blocks_of_their_own_size() {
+fn large_values_get_oversized_blocks() {
     let mut store = Store::new();
     for n in 0..40_i64 {
         let len = if n % 2 == 0 { 1 << 20 } else { 50 };
@@ -122,13 +122,14 @@ fn large_values_have_blocks_of_their_own_size() {
         store.put((Revision(n + 2), 0), key.as_bytes(), &vec![1; len], LeaseId::NONE);
     }
     let base = Images::default().build(Revision(42), &[&store.active], Revision::ZERO);
-    // Each large key is in a block with the small one before it. The last small key has its own block.
+    // Each large key is in a block with the small one before it. The last small key has its own
+    // block.
     assert_eq!((base.blocks().len(), base.versions()), (21, 40));
     assert_eq!(base.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
-fn an_image_costs_little_more_than_what_it_holds() {
+fn an_image_has_little_space_overhead() {
     let mut store = Store::new();
     for n in 0..20_000_u64 {
         let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
@@ -142,7 +143,7 @@ fn an_image_costs_little_more_than_what_it_holds() {
     assert!(share < 1.13, "{share} of the logical bytes");
 }
 
-/// Fails at the block with this number.
+/// A sink that fails after this many blocks.
 struct Full(usize);
 
 #[derive(Debug)]
@@ -166,7 +167,7 @@ impl Sink for Full {
 }
 
 #[test]
-fn a_sink_that_fails_fails_the_image() {
+fn a_sink_error_fails_the_build() {
     let store = store(0..5_000, 256, 2);
     let blocks =
         image(&mut Full(usize::MAX), None, &[&store.active], Revision::ZERO).expect("room").len();
@@ -177,7 +178,7 @@ fn a_sink_that_fails_fails_the_image() {
 }
 
 #[test]
-fn a_damaged_block_fails_the_image_that_needs_it_and_no_other() {
+fn a_corrupt_block_fails_only_builds_that_rewrite_it() {
     let below = store(0..5_000, 256, 2);
     let mut memory = Memory::new(1);
     let rows = image(&mut memory, None, &[&below.active], Revision::ZERO).expect("memory");

@@ -1,23 +1,22 @@
-//! Reads the keys of an index one by one, to merge them with those of other layers.
+//! A cursor over the key index, used to merge a layer's keys with those of other layers.
 
 use super::super::slots::SlotId;
 use super::{Index, Inner, Leaf, Node, Visit};
 
-/// A position between the keys of an index.
 pub(in crate::mvcc) struct IndexCursor<'a> {
     visit: Visit<'a>,
-    /// The nodes above the leaf, each with the current child.
+    /// The leaf's ancestors, each with its current child index.
     above: Vec<(&'a Inner, usize)>,
     leaf: &'a Leaf,
     at: usize,
     /// The end of the range in the leaf.
     to: usize,
-    /// Entries before this one were prefetched.
+    /// Entries before this one have been prefetched.
     warm: usize,
 }
 
 impl Index {
-    /// A cursor at the first key from `start` on that `visit` does not skip.
+    /// A cursor at the first key at or after `start` that `visit` does not skip.
     pub(in crate::mvcc) fn cursor<'a>(&'a self, start: &[u8], visit: Visit<'a>) -> IndexCursor<'a> {
         let mut above = Vec::new();
         let mut node = &self.root;
@@ -40,13 +39,12 @@ impl Index {
 }
 
 impl<'a> IndexCursor<'a> {
-    /// The next key; `None` after the last one.
     #[inline]
     pub(in crate::mvcc) fn peek(&self) -> Option<SlotId> {
         (self.at < self.to).then(|| self.leaf.keys.slot(self.at))
     }
 
-    /// Whether the next key, which must exist, has a value in the layers below.
+    /// Whether the next key, which must exist, is live in the layers below.
     #[inline]
     pub(in crate::mvcc) fn is_below(&self) -> bool {
         self.leaf.bits(self.at).below
@@ -58,7 +56,7 @@ impl<'a> IndexCursor<'a> {
         self.settle();
     }
 
-    /// Moves forward to a key that `visit` does not skip, if the current one is skipped.
+    /// Advances past any keys that `visit` skips.
     #[inline]
     fn settle(&mut self) {
         loop {
@@ -70,18 +68,20 @@ impl<'a> IndexCursor<'a> {
             if self.warm <= self.at && self.at < self.to {
                 self.warm = self.leaf.keys.prefetch(self.at, self.to, self.visit.slots);
             }
-            // If the range ends in this leaf, there is no further key.
+            // If the range ends in this leaf, there are no more keys.
             if self.at < self.to || self.to < self.leaf.keys.len() || !self.next_leaf() {
                 return;
             }
         }
     }
 
-    /// Moves to the next leaf that can have keys which `visit` does not skip. Returns false if there is none.
+    /// Moves to the next leaf that may hold keys not skipped by `visit`. Returns false if there is
+    /// none.
     fn next_leaf(&mut self) -> bool {
         while let Some((inner, child)) = self.above.pop() {
-            let shown = |at: &usize| !self.visit.relevant_only || !inner.sums[*at].is_irrelevant();
-            let Some(next) = (child + 1..inner.children.len()).find(shown) else { continue };
+            let is_included =
+                |at: &usize| !self.visit.relevant_only || !inner.sums[*at].is_irrelevant();
+            let Some(next) = (child + 1..inner.children.len()).find(is_included) else { continue };
             self.above.push((inner, next));
             self.leaf = self.first_leaf(&inner.children[next]);
             (self.at, self.warm) = (0, 0);

@@ -1,4 +1,4 @@
-//! A leaf of the index: some keys in order, and two bits for each.
+//! A leaf of the key index: sorted keys with two flag bits each.
 
 use super::super::slots::{SlotId, Slots};
 use super::node_keys::{self, FANOUT, NodeKeys};
@@ -6,9 +6,9 @@ use super::{Bits, Sum, Visit};
 
 pub(super) struct Leaf {
     pub(super) keys: NodeKeys,
-    /// Bit i: entry i has a value.
+    /// Bit i is set if entry i is live.
     live: u128,
-    /// Bit i: entry i has a value in the layers below.
+    /// Bit i is set if entry i is live in the layers below.
     below: u128,
 }
 
@@ -19,7 +19,7 @@ impl Leaf {
         Leaf { keys: NodeKeys::new(), live: 0, below: 0 }
     }
 
-    /// The number of keys before entry `at`.
+    /// Counts the keys before entry `at`.
     pub(super) fn sum(&self, at: usize) -> Sum {
         let (live, below) = (self.live & before(at), self.below & before(at));
         Sum { keys: at as u32, live: live.count_ones(), below: below.count_ones() }
@@ -29,26 +29,26 @@ impl Leaf {
         Bits { live: self.live >> at & 1 == 1, below: self.below >> at & 1 == 1 }
     }
 
-    /// Bit i: entry i has a value, here or in the layers below.
+    /// Bit i is set if entry i is live here or in the layers below.
     #[inline]
     pub(super) fn relevant(&self) -> u128 {
         self.live | self.below
     }
 
     pub(super) fn set_live(&mut self, key: &[u8], live: bool, slots: &Slots) {
-        let at = self.keys.find(key, slots).expect("a key of the index");
+        let at = self.keys.find(key, slots).expect("the key is in the index");
         assert_eq!(self.live >> at & 1 == 1, !live, "the bit must change");
         self.live ^= 1 << at;
     }
 
-    /// Appends the entries of the next leaf, for which there must be room.
+    /// Appends the next leaf's entries, which must fit.
     pub(super) fn append(&mut self, upper: &Leaf, slots: &Slots) {
         self.live |= upper.live << self.keys.len();
         self.below |= upper.below << self.keys.len();
         self.keys.append(&upper.keys, slots);
     }
 
-    /// Inserts a key as entry `at`. If the leaf is full, it is split, and its upper part is returned.
+    /// Inserts a key as entry `at`. A full leaf is split, and its upper part returned.
     pub(super) fn insert(
         &mut self,
         at: usize,
@@ -60,18 +60,18 @@ impl Leaf {
             self.put(at, slot, bits, slots);
             return None;
         }
-        let cut = node_keys::split_point(at);
-        let mut upper = Leaf { keys: self.keys.split(cut, slots), live: 0, below: 0 };
-        if cut < FANOUT {
-            upper.live = self.live >> cut;
-            upper.below = self.below >> cut;
-            self.live &= before(cut);
-            self.below &= before(cut);
+        let split_at = node_keys::split_point(at);
+        let mut upper = Leaf { keys: self.keys.split(split_at, slots), live: 0, below: 0 };
+        if split_at < FANOUT {
+            upper.live = self.live >> split_at;
+            upper.below = self.below >> split_at;
+            self.live &= before(split_at);
+            self.below &= before(split_at);
         }
-        if at < cut || (at == cut && cut < FANOUT) {
+        if at < split_at || (at == split_at && split_at < FANOUT) {
             self.put(at, slot, bits, slots);
         } else {
-            upper.put(at - cut, slot, bits, slots);
+            upper.put(at - split_at, slot, bits, slots);
         }
         Some(upper)
     }
@@ -82,9 +82,8 @@ impl Leaf {
         self.keys.insert(at, slot, slots);
     }
 
-    /// Removes a key and returns its bits.
     pub(super) fn remove(&mut self, key: &[u8], slots: &Slots) -> Bits {
-        let at = self.keys.find(key, slots).expect("a key of the index");
+        let at = self.keys.find(key, slots).expect("the key is in the index");
         let bits = self.bits(at);
         self.live = take_bit(self.live, at);
         self.below = take_bit(self.below, at);
@@ -92,7 +91,8 @@ impl Leaf {
         bits
     }
 
-    /// Removes the keys from `start` up to `end`, passes them to `shown` in order, and returns their number.
+    /// Removes the keys in `start..end`, passes them to the callback in order, and returns their
+    /// counts.
     pub(super) fn remove_range(
         &mut self,
         start: Option<&[u8]>,
@@ -102,10 +102,10 @@ impl Leaf {
     ) -> Sum {
         let from = start.map_or(0, |start| self.keys.lower_bound(start, slots));
         let to = self.stop(end, slots).max(from);
-        let mut gone = Sum::default();
+        let mut removed = Sum::default();
         for at in from..to {
             let bits = self.bits(at);
-            gone.add(bits.sum());
+            removed.add(bits.sum());
             shown(self.keys.slot(at), bits);
         }
         for bits in [&mut self.live, &mut self.below] {
@@ -113,10 +113,10 @@ impl Leaf {
             *bits = *bits & before(from) | above.checked_shl(from as u32).unwrap_or(0);
         }
         self.keys.remove(from..to);
-        gone
+        removed
     }
 
-    /// The first entry at or after `end`. Most leaves of a long range need only one comparison.
+    /// The first entry at or after `end`. In a large range, most leaves need only one comparison.
     pub(super) fn stop(&self, end: Option<&[u8]>, slots: &Slots) -> usize {
         let len = self.keys.len();
         match end {
@@ -127,7 +127,7 @@ impl Leaf {
         }
     }
 
-    /// Visits the slots of the keys from `start` on. Returns whether to continue with the next leaf.
+    /// Visits the slots in key order from `start`. Returns whether to continue with the next leaf.
     pub(super) fn visit(
         &self,
         start: Option<&[u8]>,
@@ -141,10 +141,10 @@ impl Leaf {
         let from = start.map_or(0, |start| self.keys.lower_bound(start, visit.slots));
         let to = self.stop(visit.end, visit.slots);
         let relevant = self.relevant();
-        let mut warm = from;
+        let mut prefetched_to = from;
         for at in from..to {
-            if at == warm {
-                warm = self.keys.prefetch(at, to, visit.slots);
+            if at == prefetched_to {
+                prefetched_to = self.keys.prefetch(at, to, visit.slots);
             }
             let shown = !visit.relevant_only || relevant >> at & 1 == 1;
             if shown && !each(self.keys.slot(at)) {
@@ -155,7 +155,7 @@ impl Leaf {
     }
 }
 
-/// The bits of the entries before `at`.
+/// A mask of the entries before `at`.
 fn before(at: usize) -> u128 {
     if at == FANOUT { u128::MAX } else { (1 << at) - 1 }
 }

@@ -1,16 +1,16 @@
-//! The sorted keys of one node of the index: their slots, and a few bytes of each key, so that a search need
-//! not read most of the keys.
+//! An index node's sorted keys, stored as slot IDs plus short hints so that a search rarely reads
+//! the keys themselves.
 
 use std::ops::Range;
 
 use super::super::slots::{SlotId, Slots};
 
-/// The highest number of keys in a node.
+/// Maximum number of keys in a node.
 pub(super) const FANOUT: usize = 128;
 
-/// How many keys a scan prefetches: a processor can load this many at the same time, and a short scan prefetches
-/// only few keys in vain.
-const AHEAD: usize = 8;
+/// How many keys a scan prefetches: as many as a CPU can load in parallel, and few enough that a
+/// short scan wastes little.
+const PREFETCH_KEYS: usize = 8;
 
 /// Keys in ascending order.
 ///
@@ -20,9 +20,9 @@ const AHEAD: usize = 8;
 /// hints   "a/x\0"              "b\0\0\0"          "b/y\0"     the next four bytes, big-endian
 /// ```
 ///
-/// Real keys have long common prefixes, so the first four bytes of the keys would all be the same. A search
-/// compares the common prefix once, with the first key, and then the hints. It reads other keys only if their
-/// hints are equal.
+/// Real keys share long prefixes, so their first four bytes would all be equal. A search compares
+/// the common prefix once, against the first key, and then compares hints. It reads other keys only
+/// to break ties.
 pub(super) struct NodeKeys {
     len: u32,
     skip: u32,
@@ -30,8 +30,8 @@ pub(super) struct NodeKeys {
     slots: [SlotId; FANOUT],
 }
 
-/// Where to split a full node to insert one more key at `at`: in the middle, or after the last key if the new one
-/// is the last, so that nodes stay full when keys come in ascending order.
+/// Where to split a full node before inserting at `at`. Normally in the middle, but at the end when
+/// appending, so that ascending inserts leave nodes full.
 pub(super) fn split_point(at: usize) -> usize {
     if at == FANOUT { FANOUT } else { FANOUT / 2 }
 }
@@ -50,15 +50,15 @@ impl NodeKeys {
         self.slots[at]
     }
 
-    /// Prefetches the next few keys from `at` up to `end`, and returns the first one that was not.
+    /// Prefetches the next few keys in `at..end`, and returns the first index not prefetched.
     #[inline]
     pub(super) fn prefetch(&self, at: usize, end: usize, slots: &Slots) -> usize {
-        let end = end.min(at + AHEAD);
+        let end = end.min(at + PREFETCH_KEYS);
         slots.prefetch(&self.slots[at..end]);
         end
     }
 
-    /// The entry of `key`, or as an error where to insert it.
+    /// Returns the index of `key`, or `Err` with where to insert it.
     #[inline]
     pub(super) fn find(&self, key: &[u8], slots: &Slots) -> Result<usize, usize> {
         let (len, skip) = (self.len(), self.skip as usize);
@@ -75,8 +75,8 @@ impl NodeKeys {
         }
         let hint = hint(key, skip);
         let hints = &self.hints[..len];
-        // Counts all lower hints instead of a binary search: the loads do not depend on each other, so the
-        // processor loads the cache lines of the node in parallel.
+        // Count the lower hints rather than binary search: the loads are independent, so the CPU
+        // fetches the node's cache lines in parallel.
         let mut low = hints.iter().map(|h| u32::from(*h < hint)).sum::<u32>() as usize;
         let mut high = low + hints[low..].iter().take_while(|h| **h == hint).count();
         while low < high {
@@ -99,7 +99,7 @@ impl NodeKeys {
     pub(super) fn insert(&mut self, at: usize, slot: SlotId, slots: &Slots) {
         let (len, key) = (self.len(), slots.key(slot));
         if len == 0 {
-            // The longest possible prefix. It gets shorter when more keys are inserted.
+            // Start with the longest possible prefix. Later inserts shorten it.
             self.skip = key.len() as u32;
         } else {
             self.share(key, slots);
@@ -111,11 +111,11 @@ impl NodeKeys {
         self.len += 1;
     }
 
-    pub(super) fn remove(&mut self, gone: Range<usize>) {
+    pub(super) fn remove(&mut self, range: Range<usize>) {
         let len = self.len();
-        self.hints.copy_within(gone.end..len, gone.start);
-        self.slots.copy_within(gone.end..len, gone.start);
-        self.len -= gone.len() as u32;
+        self.hints.copy_within(range.end..len, range.start);
+        self.slots.copy_within(range.end..len, range.start);
+        self.len -= range.len() as u32;
         if self.len == 0 {
             // There is no key left to compare the prefix with.
             self.skip = 0;
@@ -144,7 +144,7 @@ impl NodeKeys {
         upper
     }
 
-    /// Appends keys that are all after these.
+    /// Appends keys that all sort after this node's.
     pub(super) fn append(&mut self, upper: &NodeKeys, slots: &Slots) {
         let (len, more) = (self.len(), upper.len());
         self.slots[len..len + more].copy_from_slice(&upper.slots[..more]);
@@ -152,13 +152,13 @@ impl NodeKeys {
         self.tighten(slots);
     }
 
-    /// Shortens the common prefix, if `key` does not have it.
+    /// Shortens the common prefix if `key` does not start with it.
     fn share(&mut self, key: &[u8], slots: &Slots) {
         let first = slots.key(self.slots[0]);
         let skip = self.skip as usize;
         if !key.starts_with(&first[..skip]) {
             self.skip = shared(first, key) as u32;
-            self.take_hints(slots);
+            self.recompute_hints(slots);
         }
     }
 
@@ -167,11 +167,11 @@ impl NodeKeys {
         if self.len > 0 {
             let last = slots.key(self.slots[self.len() - 1]);
             self.skip = shared(slots.key(self.slots[0]), last) as u32;
-            self.take_hints(slots);
+            self.recompute_hints(slots);
         }
     }
 
-    fn take_hints(&mut self, slots: &Slots) {
+    fn recompute_hints(&mut self, slots: &Slots) {
         for at in 0..self.len() {
             self.hints[at] = hint(slots.key(self.slots[at]), self.skip as usize);
         }
@@ -183,7 +183,7 @@ pub(in crate::mvcc) fn shared(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// The four bytes of `key` after `skip`, filled up with zeros. Hints have the same order as the keys.
+/// The four bytes of `key` after `skip`, zero-padded. Hints preserve key order.
 #[inline]
 pub(in crate::mvcc) fn hint(key: &[u8], skip: usize) -> u32 {
     let rest = &key[skip..];

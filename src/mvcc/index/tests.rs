@@ -79,11 +79,11 @@ impl Both {
             walked.push(self.slots.key(slot));
             cursor.advance();
         }
-        assert_eq!(walked, keys, "a cursor goes where a visit goes");
+        assert_eq!(walked, keys, "the cursor and the visitor must agree");
         keys
     }
 
-    /// Checks all answers about one key, which may be missing.
+    /// Checks every query for one key, which may be absent.
     fn check_key(&self, key: &[u8]) {
         let found = self.index.find(key, &self.slots).map(|slot| self.slots.key(slot));
         assert_eq!(found, self.locate(key).ok().map(|_| key));
@@ -111,7 +111,7 @@ impl Both {
     }
 }
 
-/// Keys that are hard to compare: with long common prefixes, with zeros at the end, prefixes of other keys.
+/// Keys that stress comparisons: long common prefixes, trailing zeros, and prefixes of other keys.
 fn key(random: &mut Random) -> Vec<u8> {
     match random.index(6) {
         0 => vec![b'a'; random.index(40)],
@@ -127,49 +127,49 @@ fn key(random: &mut Random) -> Vec<u8> {
 fn equals_a_sorted_list_under_random_changes() {
     for seed in 0..4 {
         let mut random = Random::new(seed);
-        let mut both = Both::new();
+        let mut pair = Both::new();
         for step in 0..12_000 {
             // First the index grows, then it keeps its size, then it shrinks.
             let share = [75, 50, 15][step / 4_000];
             let key_now = key(&mut random);
             if random.percent(20) {
-                both.turn(&key_now);
+                pair.turn(&key_now);
             } else if random.percent(share) {
                 let (live, below) = (random.percent(70), random.percent(30));
-                both.insert_over(&key_now, Bits { live, below });
-            } else if random.percent(50) && !both.list.is_empty() {
-                let at = random.index(both.list.len());
-                both.remove(&both.list[at].0.clone());
+                pair.insert_over(&key_now, Bits { live, below });
+            } else if random.percent(50) && !pair.list.is_empty() {
+                let at = random.index(pair.list.len());
+                pair.remove(&pair.list[at].0.clone());
             } else {
-                both.remove(&key_now);
+                pair.remove(&key_now);
             }
             if step % 40 == 0 {
-                both.check_key(&key_now);
-                both.check_key(&key(&mut random));
-                both.check_range(&key_now, Some(&key(&mut random)));
+                pair.check_key(&key_now);
+                pair.check_key(&key(&mut random));
+                pair.check_range(&key_now, Some(&key(&mut random)));
             }
             if step % 1_000 == 0 {
-                both.check_all();
+                pair.check_all();
             }
         }
-        both.check_all();
-        while let Some((key, _)) = both.list.last().cloned() {
-            both.remove(&key);
+        pair.check_all();
+        while let Some((key, _)) = pair.list.last().cloned() {
+            pair.remove(&key);
         }
-        both.check_all();
-        assert_eq!(both.index.nodes, 1, "an empty index is one leaf");
+        pair.check_all();
+        assert_eq!(pair.index.nodes, 1, "an empty index is one leaf");
     }
 }
 
 #[test]
-fn ranges_are_cut_out() {
+fn removing_ranges_matches_the_model() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
-        let mut both = Both::new();
+        let mut pair = Both::new();
         for _ in 0..30 {
             for _ in 0..random.index(1_000) {
                 let (live, below) = (random.percent(70), random.percent(30));
-                both.insert_over(&key(&mut random), Bits { live, below });
+                pair.insert_over(&key(&mut random), Bits { live, below });
             }
             for _ in 0..random.index(4) {
                 let start = key(&mut random);
@@ -179,75 +179,75 @@ fn ranges_are_cut_out() {
                     1 => Some([&start[..], &[0]].concat()),
                     _ => Some(key(&mut random)),
                 };
-                both.cut(&start, end.as_deref());
-                both.check_key(&start);
-                both.check_range(&start, end.as_deref());
+                pair.cut(&start, end.as_deref());
+                pair.check_key(&start);
+                pair.check_range(&start, end.as_deref());
             }
-            both.check_all();
+            pair.check_all();
         }
-        both.cut(b"", None);
-        both.check_all();
-        assert_eq!(both.index.nodes, 1, "an empty index is one leaf");
-        both.insert(b"again", true);
-        both.check_all();
+        pair.cut(b"", None);
+        pair.check_all();
+        assert_eq!(pair.index.nodes, 1, "an empty index is one leaf");
+        pair.insert(b"again", true);
+        pair.check_all();
     }
 }
 
 #[test]
-fn a_finger_finds_what_a_search_finds() {
+fn finger_search_matches_a_plain_search() {
     for seed in 0..4 {
         let mut random = Random::new(seed);
-        let mut both = Both::new();
+        let mut pair = Both::new();
         for _ in 0..60 {
             let mut batch: Vec<_> = (0..random.index(500)).map(|_| key(&mut random)).collect();
             batch.sort();
             let mut finger = Finger::default();
             for key in batch {
-                match both.index.locate_after(&mut finger, &key, &both.slots) {
-                    Ok(slot) => assert_eq!(both.slots.key(slot), key),
+                match pair.index.locate_after(&mut finger, &key, &pair.slots) {
+                    Ok(slot) => assert_eq!(pair.slots.key(slot), key),
                     Err(path) => {
-                        let at = both.locate(&key).expect_err("it was not found");
-                        let slot = both.slots.insert(KeyEntry::new(&key));
+                        let at = pair.locate(&key).expect_err("it was not found");
+                        let slot = pair.slots.insert(KeyEntry::new(&key));
                         let bits = Bits { live: true, below: false };
-                        both.index.insert(&path, slot, bits, &both.slots);
-                        both.list.insert(at, (key, bits));
+                        pair.index.insert(&path, slot, bits, &pair.slots);
+                        pair.list.insert(at, (key, bits));
                     }
                 }
             }
-            both.check_all();
+            pair.check_all();
         }
-        assert!(both.index.nodes > 40, "deep enough to lose the way");
+        assert!(pair.index.nodes > 40, "the tree must be large enough to invalidate fingers");
     }
 }
 
 #[test]
-fn keys_in_order_fill_the_leaves() {
-    let mut both = Both::new();
+fn ascending_inserts_fill_the_leaves() {
+    let mut pair = Both::new();
     for n in 0..20_000_u32 {
-        both.insert(format!("/config/service/{n:08}").as_bytes(), true);
+        pair.insert(format!("/config/service/{n:08}").as_bytes(), true);
     }
-    both.check_all();
-    both.check_key(b"/config/service/00010000");
-    both.check_key(b"/config/service/1");
-    both.check_key(b"/config/");
-    let per_key = both.index.bytes() as f64 / 20_000.0;
-    assert!(per_key < 9.0, "{per_key} bytes a key");
+    pair.check_all();
+    pair.check_key(b"/config/service/00010000");
+    pair.check_key(b"/config/service/1");
+    pair.check_key(b"/config/");
+    let per_key = pair.index.bytes() as f64 / 20_000.0;
+    assert!(per_key < 9.0, "{per_key} bytes per key");
 }
 
 #[test]
-fn keys_in_falling_order_and_taken_from_the_front() {
-    let mut both = Both::new();
+fn descending_inserts_and_front_removals_free_nodes() {
+    let mut pair = Both::new();
     for n in (0..20_000_u32).rev() {
-        both.insert(&n.to_be_bytes(), n % 3 != 0);
+        pair.insert(&n.to_be_bytes(), n % 3 != 0);
     }
-    both.check_all();
+    pair.check_all();
     for n in 0..19_900_u32 {
-        both.remove(&n.to_be_bytes());
+        pair.remove(&n.to_be_bytes());
         if n % 500 == 0 {
-            both.check_key(&(n + 1).to_be_bytes());
-            both.check_range(&[], Some(&(n + 700).to_be_bytes()));
+            pair.check_key(&(n + 1).to_be_bytes());
+            pair.check_range(&[], Some(&(n + 700).to_be_bytes()));
         }
     }
-    both.check_all();
-    assert!(both.index.nodes < 10, "emptied nodes leave");
+    pair.check_all();
+    assert!(pair.index.nodes < 10, "empty nodes are freed");
 }

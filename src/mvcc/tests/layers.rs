@@ -1,4 +1,4 @@
-//! Transcripts of stores with several layers: clients must not notice them.
+//! Transcripts for multi-layer stores. Layering must be invisible to clients.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
 use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::redo::Change;
 
-/// Three keys: `a` is written before and after revision 5, `b` goes after it, `c` went before it.
+/// A store frozen at revision 5. `a` is written on both sides of the freeze, `b` is deleted after
+/// it and `c` before it.
 fn frozen_at_5() -> Store {
     let mut store = Store::new();
     put(&mut store, 2, "a", "1");
@@ -24,7 +25,7 @@ fn frozen_at_5() -> Store {
 }
 
 #[test]
-fn readers_see_no_layers() {
+fn layers_are_invisible_to_readers() {
     let mut store = frozen_at_5();
     let all = KeyRange::all();
     assert_eq!(store.frozen().map(|layer| layer.versions()), Some(4));
@@ -41,13 +42,13 @@ fn readers_see_no_layers() {
     );
     assert_eq!(history(&store, &range("a", ""), 2, 6), "a=1 2/2/1, a=2 2/6/2");
     assert_eq!(put(&mut store, 9, "a", "4"), (2, 4));
-    assert_eq!(put(&mut store, 10, "b", "2"), (10, 1), "a new life");
-    assert_eq!(put(&mut store, 11, "c", "2"), (11, 1), "and after one that ended beneath");
+    assert_eq!(put(&mut store, 10, "b", "2"), (10, 1), "recreated");
+    assert_eq!(put(&mut store, 11, "c", "2"), (11, 1), "recreated after a frozen tombstone");
     assert_eq!(scan(&store, &all, None), "a=4 2/9/4, b=2 10/10/1, c=2 11/11/1");
 }
 
 #[test]
-fn what_an_epoch_took_back_shows_what_lies_beneath() {
+fn a_rollback_exposes_the_frozen_versions() {
     let mut store = frozen_at_5();
     store.drop_above(Revision(5));
     assert_eq!(scan(&store, &KeyRange::all(), None), "a=1 2/2/1, b=1 3/3/1");
@@ -55,13 +56,13 @@ fn what_an_epoch_took_back_shows_what_lies_beneath() {
 }
 
 #[test]
-fn a_tombstone_stays_while_it_hides_a_value() {
+fn a_tombstone_is_kept_while_it_shadows_a_value() {
     let mut store = frozen_at_5();
     put(&mut store, 9, "d", "1");
     delete(&mut store, 10, "d");
     collect_all(&mut store, 11);
     assert_eq!(scan(&store, &KeyRange::all(), None), "a=3 2/7/3");
-    // `a` and the tombstone of `b`. The tombstone of `d` was collected, since the layers below have no `d`.
+    // `a` and `b`'s tombstone remain. `d`'s tombstone was collected, since no lower layer has `d`.
     assert_eq!(store.versions() - 4, 2);
     assert_eq!(put(&mut store, 12, "b", "2"), (12, 1));
     collect_all(&mut store, 12);
@@ -69,14 +70,14 @@ fn a_tombstone_stays_while_it_hides_a_value() {
 }
 
 #[test]
-fn what_is_hidden_for_good_is_not_in_use() {
+fn permanently_shadowed_values_do_not_count_as_in_use() {
     let mut store = Store::new();
     store.put((Revision(2), 0), b"a", &[0; 999], NONE);
     store.put((Revision(3), 0), b"b", &[0; 99], NONE);
     store.freeze(Revision(3));
     delete(&mut store, 4, "a");
     put(&mut store, 5, "b", "123");
-    assert_eq!(store.bytes_in_use(), 1_000 + 100 + 1 + 4, "readers at 3 are allowed");
+    assert_eq!(store.bytes_in_use(), 1_000 + 100 + 1 + 4, "revision 3 is still readable");
     collect_all(&mut store, 4);
     assert_eq!(store.bytes_in_use(), 1 + 100 + 4);
     collect_all(&mut store, 5);
@@ -85,8 +86,8 @@ fn what_is_hidden_for_good_is_not_in_use() {
 }
 
 #[test]
-#[should_panic(expected = "is collected")]
-fn a_state_that_is_no_longer_whole_is_not_frozen() {
+#[should_panic(expected = "is already garbage collected")]
+fn freezing_below_the_collection_bound_panics() {
     let mut store = Store::new();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "a", "2");
@@ -105,9 +106,9 @@ fn based_at_5() -> Store {
 }
 
 #[test]
-fn a_checkpoint_changes_no_answer() {
+fn a_checkpoint_does_not_change_read_results() {
     let (before, mut after) = (frozen_at_5(), based_at_5());
-    assert_eq!(after.versions(), 3, "the rest left memory");
+    assert_eq!(after.versions(), 3, "the others moved to the base");
     let all = KeyRange::all();
     for at in 2..9 {
         assert_eq!(scan(&after, &all, Some(at)), scan(&before, &all, Some(at)));
@@ -121,45 +122,45 @@ fn a_checkpoint_changes_no_answer() {
 }
 
 #[test]
-fn replay_reads_no_base() {
+fn replay_does_not_read_the_base() {
     let store = based_at_5();
     let mut unread = Store::new();
-    let base = store.base().expect("based");
-    let rotten: Mapped = Arc::new(vec![0_u8; base.blocks()[0].len as usize]);
-    let files = [(base.blocks()[0].file, rotten)].into();
-    let base = Base::open(base.at(), base.blocks().to_vec(), files).expect("rows are fine");
+    let base = store.base().expect("a base");
+    let corrupt: Mapped = Arc::new(vec![0_u8; base.blocks()[0].len as usize]);
+    let files = [(base.blocks()[0].file, corrupt)].into();
+    let base = Base::open(base.at(), base.blocks().to_vec(), files).expect("valid manifest");
     unread.set_base(Arc::new(base));
     for (at, version) in [(6, 2), (7, 3)] {
         let (value, create, lease) = (bytes::Bytes::new(), Revision(2), LeaseId::NONE);
         let change = Change::Put { value, create, version, lease };
         unread.install((Revision(at), 0), b"a", change.borrowed());
     }
-    assert_eq!(unread.touch(&KeyRange::single(b"a")), Ok(()), "its newest version is in memory");
+    assert_eq!(unread.touch(&KeyRange::single(b"a")), Ok(()), "its latest version is in memory");
     assert_eq!(unread.fault(), None);
 }
 
 #[test]
-fn a_corrupt_block_is_a_fault_and_no_value() {
+fn a_corrupt_block_reads_as_empty_and_records_a_fault() {
     let store = based_at_5();
-    let base = store.base().expect("based");
+    let base = store.base().expect("a base");
     let row = base.blocks()[0].clone();
-    let mut rotten = Store::new();
-    // The tests of the base try all kinds of damage. This one checks the answers of the store.
+    let mut corrupt = Store::new();
+    // The base's own tests cover the kinds of corruption. This one checks what the store returns.
     let bytes: Mapped = Arc::new(vec![7_u8; row.len as usize]);
     let files = [(row.file, bytes)].into();
-    rotten.set_base(Arc::new(Base::open(base.at(), vec![row], files).expect("rows are fine")));
-    assert_eq!(rotten.fault(), None, "nobody looked");
-    assert!(rotten.touch(&range("a", "b")).is_err());
-    assert!(rotten.fault().is_some(), "and it stays");
-    assert_eq!(rotten.newest(b"a"), None);
-    rotten.scan(&KeyRange::all(), None, &mut |version| panic!("{version:?}"));
-    assert_eq!(rotten.count(&KeyRange::all(), None), 2, "the manifest says so, and it is true");
-    assert_eq!(history(&rotten, &KeyRange::all(), 1, 9), "");
-    assert_eq!(put(&mut rotten, 6, "a", "1"), (6, 1), "which must not leave the node");
+    corrupt.set_base(Arc::new(Base::open(base.at(), vec![row], files).expect("valid manifest")));
+    assert_eq!(corrupt.fault(), None, "nothing was read yet");
+    assert!(corrupt.touch(&range("a", "b")).is_err());
+    assert!(corrupt.fault().is_some(), "the fault is recorded");
+    assert_eq!(corrupt.newest(b"a"), None);
+    corrupt.scan(&KeyRange::all(), None, &mut |version| panic!("{version:?}"));
+    assert_eq!(corrupt.count(&KeyRange::all(), None), 2, "the count comes from the manifest");
+    assert_eq!(history(&corrupt, &KeyRange::all(), 1, 9), "");
+    assert_eq!(put(&mut corrupt, 6, "a", "1"), (6, 1), "wrong, so it must not be sent");
 }
 
 #[test]
-fn of_the_base_a_store_shows_what_it_owns() {
+fn a_store_reads_only_owned_keys_from_the_base() {
     let mut store = based_at_5();
     store.own(vec![range("b", "c"), range("c", "d")]);
     store.drop_above(Revision(5));
@@ -173,21 +174,21 @@ fn of_the_base_a_store_shows_what_it_owns() {
 }
 
 #[test]
-fn what_a_checkpoint_replaces_is_handed_over() {
+fn swap_returns_the_replaced_layers() {
     let mut store = based_at_5();
-    let before = Arc::downgrade(store.base().expect("based"));
+    let before = Arc::downgrade(store.base().expect("a base"));
     store.freeze(Revision(5));
     let frozen = store.frozen().expect("frozen").clone();
     let base = Images::default().build(Revision(5), &[&*frozen], Revision::ZERO);
     let replaced = store.swap(base);
     assert!(Arc::ptr_eq(&replaced.layer, &frozen));
-    assert_eq!(before.strong_count(), 1, "whoever drops it is the last");
+    assert_eq!(before.strong_count(), 1, "the caller holds the last reference");
     drop(replaced);
     assert_eq!(before.strong_count(), 0);
 }
 
 #[test]
-fn garbage_of_the_base_is_not_in_use_though_it_waits_for_the_next_checkpoint() {
+fn garbage_in_the_base_does_not_count_as_in_use() {
     let mut store = Store::new();
     for at in 2..12 {
         store.put((Revision(at), 0), b"a", &[0; 99], NONE);
@@ -206,7 +207,7 @@ fn garbage_of_the_base_is_not_in_use_though_it_waits_for_the_next_checkpoint() {
 }
 
 #[test]
-fn keys_that_a_store_gets_with_the_checkpoint_are_in_its_history() {
+fn highest_covers_keys_acquired_through_the_checkpoint() {
     let mut other = Store::new();
     for at in 2..12 {
         other.put((Revision(at), 0), b"a", b"", NONE);

@@ -1,4 +1,4 @@
-//! Files of blocks in memory.
+//! Builds checkpoint images in memory for tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use crate::keys::Revision;
 use crate::mvcc::base::{Base, Mapped};
 use crate::mvcc::build::{BlockSizes, Builder, Memory, Sorted, feed};
 
-/// The files of all images so far, and the newest image.
+/// The latest image, and the files of all images so far.
 #[derive(Default)]
 pub(in crate::mvcc) struct Images {
     files: BTreeMap<u64, Mapped>,
@@ -25,7 +25,7 @@ impl Images {
         self.base.as_ref()
     }
 
-    /// Builds the next image, of revision `at`, from `layers` and the one before.
+    /// Builds the image at revision `at` from `layers` and the previous image.
     pub(in crate::mvcc) fn build<L: Sorted + ?Sized>(
         &mut self,
         at: Revision,
@@ -38,11 +38,11 @@ impl Images {
             Some(sizes) => Builder::with_sizes(&mut memory, compacted, sizes),
         };
         let rows = feed(builder, self.base.as_deref(), layers, compacted);
-        let rows = rows.expect("memory keeps what it gets");
+        let rows = rows.expect("the in-memory sink cannot fail");
         self.files.insert(memory.file, Arc::new(memory.bytes));
         let base =
             Base::open(at, rows, self.files.clone()).expect("the builder's rows are in order");
         self.base = Some(Arc::new(base));
-        self.base.clone().expect("just made")
+        self.base.clone().expect("just set")
     }
 }

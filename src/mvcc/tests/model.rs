@@ -1,4 +1,4 @@
-//! Random test of the store. The model is a map of lists that keeps all versions.
+//! Randomized test of the store against a model: a map from each key to all its versions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Model {
         rows
     }
 
-    /// The versions above `floor` that stay when all garbage is collected.
+    /// The versions above `floor` that survive a full garbage collection.
     fn kept(&self, floor: Revision) -> Vec<&Row> {
         let mut kept = Vec::new();
         for (key, rows) in &self.keys {
@@ -91,7 +91,7 @@ struct World {
     revision: Revision,
     keys: usize,
     value_max: usize,
-    /// The revision of the last freeze: versions up to it are immutable.
+    /// The revision of the last freeze. Versions up to it are immutable.
     floor: Revision,
     checkpoints: usize,
     images: Images,
@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    /// A revision that can be read, or a future one.
+    /// A random revision that has not been compacted.
     fn readable(&mut self) -> Revision {
         let span = (self.revision.0 - self.model.compacted.0) as usize;
         let back = if self.random.percent(60) { span.min(6) } else { span };
@@ -175,7 +175,7 @@ impl World {
         let (upto, budget) = (self.model.compacted, 1 + self.random.index(30));
         let before = self.store.versions();
         let more = self.store.collect(upto, budget);
-        assert!(before - self.store.versions() <= budget, "a step keeps to its budget");
+        assert!(before - self.store.versions() <= budget, "a step must respect its budget");
         if !more {
             let frozen = self.store.frozen().map_or(0, |layer| layer.versions());
             let kept = self.model.kept(self.floor);
@@ -198,7 +198,7 @@ impl World {
         assert!(self.store.highest() <= through);
     }
 
-    /// Freezes the active layer, or replaces the frozen layer by a new base.
+    /// Freezes the active layer, or, if one is frozen, swaps in a new base.
     fn checkpoint(&mut self) {
         let Some(frozen) = self.store.frozen().cloned() else {
             let at = self.readable().max(self.floor).max(self.store.collected());
@@ -213,7 +213,7 @@ impl World {
         self.checkpoints += 1;
     }
 
-    /// A new store with the newest base, into which all later versions are installed.
+    /// Rebuilds the store from the latest base by replaying all later versions.
     fn restart(&mut self) {
         let base = self.store.base().cloned();
         self.floor = base.as_ref().map_or(Revision::ZERO, |base| base.at());
@@ -232,7 +232,7 @@ impl World {
         self.store.compact(self.model.compacted);
     }
 
-    /// Moves keys to another store and back, in pieces of random size.
+    /// Moves keys to another store and back, in randomly sized chunks.
     fn travel(&mut self) {
         if self.store.frozen().is_some() {
             return;
@@ -282,7 +282,7 @@ impl World {
         let within = self.store.count_within(&range, at, self.random.index(100));
         assert!(within.is_none_or(|count| count == expected.len()), "{range:?} at {at:?}");
 
-        // Read the same in several steps.
+        // Repeat the scan in several steps.
         let (mut left, mut rows) = (range.clone(), Vec::new());
         loop {
             let (keys_max, mut rows_max) = (1 + self.random.index(9), 1 + self.random.index(5));
@@ -347,17 +347,17 @@ impl World {
     }
 }
 
-/// All keys outside of a range.
+/// The complement of `range`.
 fn around(range: &KeyRange) -> Vec<KeyRange> {
     if range.is_empty() {
         return vec![KeyRange::all()];
     }
     let before = KeyRange { start: Vec::new(), end: Some(range.start.clone()) };
-    let behind = range.end.clone().map(|start| KeyRange { start, end: None });
-    [before].into_iter().chain(behind).filter(|part| !part.is_empty()).collect()
+    let after = range.end.clone().map(|start| KeyRange { start, end: None });
+    [before].into_iter().chain(after).filter(|part| !part.is_empty()).collect()
 }
 
-/// `checkpoint` of a thousand steps continue a checkpoint.
+/// `checkpoint` is the chance, per thousand, that a step also advances a checkpoint or restarts.
 fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize) -> usize {
     let mut world = World {
         random: Random::new(seed),

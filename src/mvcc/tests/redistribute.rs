@@ -1,4 +1,5 @@
-//! Compares stores after [`Store::redistribute`] with stores that had only their own keys from the beginning.
+//! Compares stores after [`Store::redistribute`] with stores that held only their own keys all
+//! along.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::sim::Random;
 
 const STORES: usize = 3;
-/// The revision of the image.
+/// The base's revision.
 const BASE_AT: i64 = 40;
 
 fn key(number: usize) -> String {
@@ -23,7 +24,7 @@ fn on(base: &Arc<Base>) -> Store {
     store
 }
 
-/// All keys in ranges, each with the number of a store.
+/// A random partition of the key space, with a store index for each range.
 fn owners(random: &mut Random, keys: usize) -> Vec<(KeyRange, usize)> {
     let mut starts: Vec<_> = (0..random.index(8)).map(|_| key(random.index(keys))).collect();
     starts.extend([String::new(), key(keys + 1)]);
@@ -52,7 +53,7 @@ fn run(seed: u64, keys: usize, writes: usize) {
     let base = Images::default().build(Revision(BASE_AT), &[&*frozen], Revision::ZERO);
 
     let owners = owners(&mut random, keys);
-    // The writer of a key changes in the middle, as if its range had moved.
+    // Halfway through, keys change writers as if their range had moved.
     let before = self::owners(&mut random, keys);
     let owner_in = |map: &[(KeyRange, usize)], key: &str| {
         map.iter().find(|(range, _)| range.contains(key.as_bytes())).expect("all keys").1
@@ -99,9 +100,9 @@ fn run(seed: u64, keys: usize, writes: usize) {
     let moves = drafts.iter().enumerate().any(|(number, draft)| wrong(number, draft));
     let numbered = owners.iter().map(|(range, owner)| (range.clone(), *owner as u16));
     let numbered: Vec<_> = numbered.collect();
-    let mut dealt: Vec<_> = drafts.iter_mut().collect();
-    assert_eq!(Store::redistribute(&mut dealt, &numbered).contains(&true), moves, "seed {seed}");
-    assert_eq!(Store::redistribute(&mut dealt, &numbered), [false; STORES], "seed {seed}");
+    let mut stores: Vec<_> = drafts.iter_mut().collect();
+    assert_eq!(Store::redistribute(&mut stores, &numbered).contains(&true), moves, "seed {seed}");
+    assert_eq!(Store::redistribute(&mut stores, &numbered), [false; STORES], "seed {seed}");
 
     for (number, (mut draft, mut expected)) in drafts.into_iter().zip(expected).enumerate() {
         let own: Vec<_> = owners.iter().filter(|(_, owner)| *owner == number).cloned().collect();
@@ -115,9 +116,9 @@ fn run(seed: u64, keys: usize, writes: usize) {
                 assert_eq!(scan(draft, &all, at), scan(expected, &all, at), "{name}");
             }
             let of = |store: &Store| {
-                let story = history(store, &all, 1, last);
+                let events = history(store, &all, 1, last);
                 let counts = (store.count(&all, None), store.versions(), store.bytes_in_use());
-                (story, counts)
+                (events, counts)
             };
             assert_eq!(of(draft), of(expected), "seed {seed}, store {number}");
             assert!(draft.highest() >= expected.highest());
@@ -128,7 +129,7 @@ fn run(seed: u64, keys: usize, writes: usize) {
             collect_all(store, mid);
         }
         compare(&draft, &expected);
-        // Remove all versions again.
+        // Roll back the later versions.
         for store in [&mut draft, &mut expected] {
             store.drop_above(Revision(mid));
         }

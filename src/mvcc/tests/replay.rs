@@ -1,11 +1,12 @@
-//! Compares batches of versions with the same versions installed one by one.
+//! Compares applying versions in batches with applying them one by one.
 
 use super::super::{Batch, Position, Store};
 use super::transcripts::{collect_all, history, scan};
 use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::sim::Random;
 
-/// Keys with and without a common prefix, with equal hints, and prefixes of each other.
+/// Keys with and without a common prefix, keys with equal hints, and keys that are prefixes of
+/// others.
 const KEYS: [&str; 8] = [
     "/registry/a",
     "/registry/ab",
@@ -54,8 +55,8 @@ impl Both {
         for at in [None, Some(self.at - 3), Some(self.at)] {
             assert_eq!(scan(&self.batched, &all, at), scan(&self.single, &all, at));
         }
-        let stories = [&self.batched, &self.single].map(|store| history(store, &all, 1, self.at));
-        assert_eq!(stories[0], stories[1]);
+        let histories = [&self.batched, &self.single].map(|store| history(store, &all, 1, self.at));
+        assert_eq!(histories[0], histories[1]);
         let of = |store: &Store| {
             let count = store.count(&all, None);
             (store.versions(), store.bytes_in_use(), store.highest(), count)
@@ -65,26 +66,26 @@ impl Both {
 }
 
 #[test]
-fn a_batch_is_its_versions_one_by_one() {
+fn a_batch_equals_applying_its_versions_individually() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let keys = if seed % 2 == 0 { &KEYS[..] } else { &KEYS[..4] };
-        let mut both =
+        let mut pair =
             Both { single: Store::new(), batched: Store::new(), batch: Batch::default(), at: 1 };
         for _ in 0..6 {
             for _ in 0..random.index(30) {
-                both.write(&mut random, keys);
+                pair.write(&mut random, keys);
             }
-            both.install();
-            both.compare();
+            pair.install();
+            pair.compare();
         }
-        // Versions in a pack and versions with their own allocation can be removed in the same way.
-        let half = both.at / 2;
-        for store in [&mut both.single, &mut both.batched] {
-            store.drop_above(Revision(both.at - 2));
+        // Packed and individually allocated versions are removed the same way.
+        let half = pair.at / 2;
+        for store in [&mut pair.single, &mut pair.batched] {
+            store.drop_above(Revision(pair.at - 2));
             collect_all(store, half);
         }
-        both.at -= 2;
-        both.compare();
+        pair.at -= 2;
+        pair.compare();
     }
 }

@@ -1,4 +1,4 @@
-//! Transcripts of a store.
+//! Transcript tests of a single-layer store.
 
 use bytes::Bytes;
 
@@ -57,7 +57,7 @@ pub(super) fn collect_all(store: &mut Store, upto: i64) {
 }
 
 #[test]
-fn versions_count_from_the_first_put_of_a_life() {
+fn versions_restart_when_a_key_is_recreated() {
     let mut store = Store::new();
     assert_eq!(put(&mut store, 2, "a", "1"), (2, 1));
     assert_eq!(put(&mut store, 3, "a", "1"), (2, 2));
@@ -73,7 +73,7 @@ fn versions_count_from_the_first_put_of_a_life() {
 }
 
 #[test]
-fn a_record_is_installed_as_it_says() {
+fn a_redo_record_is_applied_verbatim() {
     let mut store = Store::new();
     let change = Change::Put {
         value: Bytes::from_static(b"x"),
@@ -92,7 +92,7 @@ fn a_record_is_installed_as_it_says() {
 }
 
 #[test]
-fn ranges_have_etcds_forms() {
+fn all_etcd_range_forms_are_supported() {
     let mut store = Store::new();
     for (at, key) in [(2, "b"), (3, "a"), (4, "bb"), (5, "c")] {
         put(&mut store, at, key, "v");
@@ -110,11 +110,11 @@ fn ranges_have_etcds_forms() {
         seen += 1;
         seen < 2
     });
-    assert_eq!(seen, 2, "the reader says when it is enough");
+    assert_eq!(seen, 2, "the callback stops the scan");
 }
 
 #[test]
-fn history_is_in_order_of_writing() {
+fn history_is_in_write_order() {
     let mut store = Store::new();
     for at in 2..600 {
         put(&mut store, at, if at % 100 == 0 { "rare" } else { "busy" }, "v");
@@ -141,7 +141,7 @@ fn history_is_in_order_of_writing() {
 }
 
 #[test]
-fn an_event_shows_what_it_replaced() {
+fn before_returns_the_replaced_version() {
     let mut store = Store::new();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "a", "2");
@@ -161,8 +161,8 @@ fn an_event_shows_what_it_replaced() {
 }
 
 #[test]
-fn what_a_revision_replaced_is_what_stood_before_it() {
-    // One transaction can delete a range and put a key of it.
+fn before_ignores_earlier_writes_in_the_same_revision() {
+    // One transaction can delete a range and then put a key in it.
     let mut store = Store::new();
     put(&mut store, 2, "b", "old");
     store.delete((Revision(3), 0), b"b");
@@ -176,7 +176,7 @@ fn what_a_revision_replaced_is_what_stood_before_it() {
 }
 
 #[test]
-fn compaction_keeps_the_newest_version_and_a_tombstone_at_its_revision() {
+fn compaction_keeps_the_latest_version_and_a_tombstone_at_its_revision() {
     let mut store = Store::new();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "a", "2");
@@ -197,11 +197,11 @@ fn compaction_keeps_the_newest_version_and_a_tombstone_at_its_revision() {
     assert_eq!(history(&store, &KeyRange::all(), 1, 9), "a=3 2/8/3, d=1 9/9/1");
     assert_eq!(store.first_key(&range("b", "d")), None);
     collect_all(&mut store, 3);
-    assert_eq!(store.compacted(), Revision(8), "a compaction is not taken back");
+    assert_eq!(store.compacted(), Revision(8), "the compaction revision never decreases");
 }
 
 #[test]
-fn collection_goes_in_steps_and_no_further_than_told() {
+fn collection_is_incremental_and_stops_at_the_bound() {
     let mut store = Store::new();
     for at in 2..1_002 {
         put(&mut store, at, "busy", "v");
@@ -217,7 +217,7 @@ fn collection_goes_in_steps_and_no_further_than_told() {
 }
 
 #[test]
-fn an_epoch_that_ended_leaves_nothing() {
+fn a_rollback_leaves_no_trace() {
     let mut store = Store::new();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "b", "1");
@@ -230,14 +230,14 @@ fn an_epoch_that_ended_leaves_nothing() {
     assert_eq!(scan(&store, &KeyRange::all(), None), "a=1 2/2/1, b=1 3/3/1");
     assert_eq!((store.keys(), store.versions(), store.highest()), (keys, 2, Revision(3)));
     assert_eq!(store.bytes_in_use(), bytes);
-    // The revisions are used again.
+    // The revisions are reused.
     assert_eq!(put(&mut store, 4, "a", "3"), (2, 2));
     store.drop_above(Revision(10));
     assert_eq!(store.highest(), Revision(4));
 }
 
 #[test]
-fn keys_move_in_pieces_with_their_history() {
+fn keys_move_in_chunks_with_their_history() {
     let (mut from, mut to) = (Store::new(), Store::new());
     for at in 2..102 {
         put(&mut from, at, "busy", "some value");
@@ -255,7 +255,7 @@ fn keys_move_in_pieces_with_their_history() {
         to.import(piece);
         pieces += 1;
     }
-    assert!(pieces > 5, "{pieces} pieces");
+    assert!(pieces > 5, "{pieces} chunks");
     assert_eq!(to.newest(b"leased").unwrap().lease, LeaseId(7));
     assert!(from.export(&keys, 500).is_empty());
     assert_eq!(scan(&from, &KeyRange::all(), None), "stays=v 153/153/1");
@@ -274,7 +274,7 @@ fn keys_move_in_pieces_with_their_history() {
 }
 
 #[test]
-fn hashkv_equals_etcds_known_answers() {
+fn hashkv_matches_known_etcd_hashes() {
     let hash = |store: &Store, at: i64, compacted: i64| {
         let (at, compacted) = (Revision(at), Revision(compacted));
         let mut digest = Digest::new();
@@ -311,7 +311,7 @@ fn hashkv_equals_etcds_known_answers() {
 }
 
 #[test]
-fn hashkv_counts_what_compaction_kept_when_no_key_lives() {
+fn hashkv_includes_retained_versions_when_no_key_is_live() {
     let mut store = Store::new();
     put(&mut store, 2, "a", "1");
     collect_all(&mut store, 2);
@@ -324,20 +324,20 @@ fn hashkv_counts_what_compaction_kept_when_no_key_lives() {
 }
 
 #[test]
-fn a_key_of_one_version_costs_little() {
+fn a_single_version_key_has_little_overhead() {
     let mut store = Store::new();
     for n in 0..100_000_u64 {
         let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], NONE);
     }
     let per_key = store.bytes() / 100_000;
-    assert!(per_key < 365, "{per_key} bytes a key of 8 and a value of 256 bytes");
+    assert!(per_key < 365, "{per_key} bytes for an 8-byte key and a 256-byte value");
     assert!(store.bytes_in_use() <= store.bytes());
 }
 
 #[test]
-#[should_panic(expected = "positions of a key ascend")]
-fn a_position_below_the_newest_of_its_key_is_refused() {
+#[should_panic(expected = "a key's positions must be ascending")]
+fn a_position_below_the_keys_latest_panics() {
     let mut store = Store::new();
     put(&mut store, 5, "a", "1");
     put(&mut store, 4, "a", "2");

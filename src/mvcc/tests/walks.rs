@@ -1,4 +1,4 @@
-//! Scans over an image with several blocks, and a layer that has some of the same keys.
+//! Scans over a multi-block image and a layer that shadows some of its keys.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::mvcc::build::{self, BlockSizes, Builder, Memory, Sink, feed};
 
 const AT: i64 = 9;
 
-/// A file that records the calls of `will_read` and `evict`.
+/// A file that records calls to `will_read` and `evict`.
 struct Watched {
     bytes: Vec<u8>,
     announced: Mutex<Vec<Range<usize>>>,
@@ -33,7 +33,7 @@ impl Image for Watched {
     }
 }
 
-/// An image of these keys at [`AT`], each put once, with blocks of about `block` bytes.
+/// An image at revision [`AT`] with one version of each key, in blocks of about `block` bytes.
 fn image(keys: &[(&str, &str)], block: usize) -> (Vec<BlockRef>, Vec<u8>) {
     let mut store = Store::new();
     for (sub, (key, value)) in (0..).zip(keys) {
@@ -43,12 +43,12 @@ fn image(keys: &[(&str, &str)], block: usize) -> (Vec<BlockRef>, Vec<u8>) {
     let mut memory = Memory::new(1);
     let builder =
         Builder::with_sizes(&mut memory, Revision::ZERO, BlockSizes { block, part: 1 << 20 });
-    let layer = store.frozen().expect("just made");
-    let rows = feed(builder, None, &[&**layer], Revision::ZERO).expect("memory keeps it");
+    let layer = store.frozen().expect("just frozen");
+    let rows = feed(builder, None, &[&**layer], Revision::ZERO).expect("cannot fail");
     (rows, memory.bytes)
 }
 
-/// A store with an image.
+/// A store whose base is this image.
 fn over(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<Watched>) {
     let file = Arc::new(Watched { bytes, announced: Mutex::default(), evicted: Mutex::default() });
     let files = BTreeMap::from([(1, Arc::clone(&file) as Arc<dyn Image>)]);
@@ -58,12 +58,12 @@ fn over(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<Watched>) {
 }
 
 #[test]
-fn readers_do_not_check_a_block_that_was_checked_on_the_disk() {
+fn readers_skip_verification_of_a_block_verified_from_disk() {
     let (rows, bytes) = image(&[("a", "1"), ("b", "2")], 1 << 20);
     let mut block = bytes[rows[0].part()].to_vec();
     let (store, file) = over(rows, bytes);
     let base = store.base().expect("just set");
-    base.approve(0, &block).expect("as it was written");
+    base.approve(0, &block).expect("the block is intact");
     assert_eq!(scan(&store, &KeyRange::all(), None), "a=1 9/9/1, b=2 9/9/1");
     assert!(file.announced.lock().unwrap().is_empty());
 
@@ -73,9 +73,9 @@ fn readers_do_not_check_a_block_that_was_checked_on_the_disk() {
 }
 
 #[test]
-fn a_damaged_block_hides_its_own_keys_and_no_others() {
-    // The keys of the second block have a common prefix of five bytes. Its first key has the same hint as a key of the
-    // first block.
+fn a_corrupt_block_hides_only_its_own_keys() {
+    // The second block's keys share a five-byte prefix, and its first key has the same hint as a
+    // key in the first block.
     let (long, short) = ("v".repeat(2000), "base");
     let keys = [
         ("k/0001/long-a", &*long),
@@ -89,7 +89,7 @@ fn a_damaged_block_hides_its_own_keys_and_no_others() {
     bytes[rows[0].offset as usize] ^= 1;
 
     let (mut store, _) = over(rows, bytes);
-    // The record says that the key had a value, so the block is not read before the scan.
+    // The record implies that the key was live, so the block is not read before the scan.
     let (create, lease) = (Revision(AT), LeaseId::NONE);
     store.install_put((Revision(AT + 1), 0), b"k/0001/long-a", b"new", create, 2, lease);
     assert_eq!(store.fault(), None);
@@ -99,7 +99,8 @@ fn a_damaged_block_hides_its_own_keys_and_no_others() {
     );
     assert!(store.fault().is_some());
 
-    // The same for a record that deletes a key. So the number of keys is right although the block is never read.
+    // A deletion also implies that the key was live, so the key count is correct although the block
+    // is unreadable.
     let (rows, mut bytes) = image(&keys, 1000);
     bytes[rows[0].offset as usize] ^= 1;
     let (mut store, _) = over(rows, bytes);
@@ -108,31 +109,31 @@ fn a_damaged_block_hides_its_own_keys_and_no_others() {
 }
 
 #[test]
-fn blocks_that_will_be_read_are_announced_and_others_are_not() {
+fn only_blocks_that_will_be_read_are_prefetched() {
     let keys: Vec<String> = (0..100).map(|number| format!("key/{number:04}")).collect();
     let values: Vec<(&str, &str)> = keys.iter().map(|key| (key.as_str(), "base")).collect();
     let (rows, bytes) = image(&values, 300);
-    let behind_first: Vec<Range<usize>> = rows[1..].iter().map(BlockRef::part).collect();
-    assert!(behind_first.len() > 5);
+    let after_first: Vec<Range<usize>> = rows[1..].iter().map(BlockRef::part).collect();
+    assert!(after_first.len() > 5);
     let (mut store, file) = over(rows, bytes);
     let all = KeyRange::all();
-    store.touch(&all).expect("whole");
+    store.touch(&all).expect("intact");
     let walk = |store: &Store, at| {
         file.announced.lock().unwrap().clear();
         let shown = scan(store, &all, at);
         (shown.split(", ").count(), file.announced.lock().unwrap().clone())
     };
-    assert_eq!(walk(&store, None), (100, behind_first.clone()));
+    assert_eq!(walk(&store, None), (100, after_first.clone()));
     for (revision, key) in (AT + 1..).zip(&keys) {
         put(&mut store, revision, key, "new");
     }
-    assert_eq!(walk(&store, None), (100, Vec::new()), "all of it lies above");
-    assert_eq!(walk(&store, Some(AT)), (100, behind_first), "the past lies in the image");
+    assert_eq!(walk(&store, None), (100, Vec::new()), "every key is shadowed");
+    assert_eq!(walk(&store, Some(AT)), (100, after_first), "old versions are in the image");
 }
 
-/// Every write searches the columns of a block, but each key and value is seldom read.
+/// Every write searches a block's index columns, whereas any given key and value is rarely read.
 #[test]
-fn a_build_that_lacks_memory_evicts_the_entries_that_it_has_copied_and_not_their_columns() {
+fn a_low_memory_build_evicts_copied_entries_but_not_index_columns() {
     struct Short(Memory);
     impl Sink for Short {
         type Error = <Memory as Sink>::Error;
@@ -149,7 +150,7 @@ fn a_build_that_lacks_memory_evicts_the_entries_that_it_has_copied_and_not_their
     let (mut store, file) = over(rows, bytes);
     store.put((Revision(AT + 1), 0), b"a", b"new", LeaseId::NONE);
     store.freeze(Revision(AT + 1));
-    let (base, layers) = (store.base().map(|it| &**it), [&**store.frozen().expect("just made")]);
+    let (base, layers) = (store.base().map(|it| &**it), [&**store.frozen().expect("just frozen")]);
     build::image(&mut Memory::new(2), base, &layers, Revision::ZERO).expect("built");
     assert!(file.evicted.lock().unwrap().is_empty());
     build::image(&mut Short(Memory::new(2)), base, &layers, Revision::ZERO).expect("built");

@@ -1,11 +1,11 @@
-//! Damaged images: every answer must be right or an error, and nothing may panic.
+//! On a corrupt image, every read must return the correct result or an error, and must not panic.
 
 use super::*;
 use crate::mvcc::base::Why;
 
 const SIZES: BlockSizes = BlockSizes { block: 3_000, part: 1_000 };
 
-/// A history with tombstones, leases, several blocks, and a key in several of them.
+/// A history with tombstones and leases that fills several blocks. One key spans multiple blocks.
 fn sample(seed: u64, revisions: i64, keys: usize) -> (Model, Revision) {
     let (mut model, mut random) = (Model::default(), Random::new(seed));
     for revision in 2..revisions {
@@ -17,7 +17,7 @@ fn sample(seed: u64, revisions: i64, keys: usize) -> (Model, Revision) {
     (model, Revision(revisions + 20))
 }
 
-/// Blocks in which no key needs several blocks, and their revision.
+/// An image in which no key spans multiple blocks, and its revision.
 fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
     let (model, at) = sample(2, 200, 100);
     let (rows, bytes) = blocks(&model, BlockSizes { part: 1 << 20, ..SIZES });
@@ -25,7 +25,7 @@ fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
     (rows, bytes, at)
 }
 
-/// The answers of all methods of a base for these keys; `None` for an error.
+/// The results of all read methods for these keys; `None` for an error.
 fn answers(base: &Base, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<Row>>> {
     let one = |found: Result<Option<VersionRef<'_>>, Corrupt>| {
         found.ok().map(|found| found.map(row).into_iter().collect::<Vec<Row>>())
@@ -78,36 +78,36 @@ fn some_keys(model: &Model) -> Vec<Vec<u8>> {
     known.clone().chain(known.step_by(7).map(|key| [&key[..], b"~"].concat())).collect()
 }
 
-/// The number of errors. All other answers must be right.
-fn missing(right: &[Option<Vec<Row>>], now: &[Option<Vec<Row>>]) -> usize {
-    assert_eq!(right.len(), now.len());
-    for (right, now) in right.iter().zip(now) {
-        assert!(now.is_none() || now == right, "{now:?} is not {right:?}");
+/// Counts the errors, and asserts that all other results are correct.
+fn missing(expected: &[Option<Vec<Row>>], actual: &[Option<Vec<Row>>]) -> usize {
+    assert_eq!(expected.len(), actual.len());
+    for (expected, actual) in expected.iter().zip(actual) {
+        assert!(actual.is_none() || actual == expected, "{actual:?} is not {expected:?}");
     }
-    now.iter().filter(|answer| answer.is_none()).count()
+    actual.iter().filter(|result| result.is_none()).count()
 }
 
 #[test]
-fn every_flipped_bit_of_a_small_image_is_found() {
+fn every_bit_flip_in_a_small_image_is_detected() {
     let (model, at) = sample(1, 90, 60);
     let (rows, bytes) = blocks(&model, SIZES);
     assert!(rows.len() > 3 && rows.iter().any(|row| row.keys == 0), "several kinds of blocks");
     let keys = some_keys(&model);
-    let right = answers(&open(at, rows.clone(), bytes.clone()).expect("whole"), &keys, at);
-    assert_eq!(missing(&right, &right), 0);
+    let expected = answers(&open(at, rows.clone(), bytes.clone()).expect("intact"), &keys, at);
+    assert_eq!(missing(&expected, &expected), 0);
     for row in &rows {
         let start = row.offset as usize;
         for bit in 0..row.len as usize * 8 {
             let mut bytes = bytes.clone();
             bytes[start + bit / 8] ^= 1 << (bit % 8);
-            let base = open(at, rows.clone(), bytes).expect("no block is touched");
-            // All methods take long, so they are only called for some of the bits.
+            let base = open(at, rows.clone(), bytes).expect("open reads no block");
+            // Calling every method is slow, so do it only for a sample of the bits.
             if bit % 61 == 0 {
-                assert!(missing(&right, &answers(&base, &keys, at)) > 0);
+                assert!(missing(&expected, &answers(&base, &keys, at)) > 0);
             } else {
                 assert!(base.touch(&KeyRange::single(&row.first_key)).is_err());
             }
-            let fault = base.fault().expect("it stays");
+            let fault = base.fault().expect("the fault is recorded");
             assert_eq!((fault.offset, fault.why), (row.offset, Why::Checksum));
         }
     }
@@ -131,7 +131,7 @@ fn flip_large(step: usize) {
     let mut bytes = bytes;
     for bit in (0..bytes.len() * 8).step_by(step) {
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let base = open(at, rows.clone(), std::mem::take(&mut bytes)).expect("not touched");
+        let base = open(at, rows.clone(), std::mem::take(&mut bytes)).expect("open reads no block");
         let key = format!("/registry/pods/{:05}", random.index(900)).into_bytes();
         let why = base.newest(&key).map_err(|corrupt| corrupt.why);
         assert_eq!(why, Err(Why::Checksum));
@@ -141,19 +141,19 @@ fn flip_large(step: usize) {
 }
 
 #[test]
-fn flipped_bits_of_a_large_image_are_found() {
+fn sampled_bit_flips_in_a_large_image_are_detected() {
     flip_large(1_009);
 }
 
 #[test]
-#[ignore = "takes minutes: every one of two million bits"]
-fn every_flipped_bit_of_a_large_image_is_found() {
+#[ignore = "takes minutes: flips each of two million bits"]
+fn every_bit_flip_in_a_large_image_is_detected() {
     flip_large(1);
 }
 
 #[test]
-fn blocks_with_a_right_checksum_and_wrong_content_harm_nobody() {
-    let (mut accepted, mut refused) = (0, 0);
+fn corrupt_blocks_with_valid_checksums_do_not_panic() {
+    let (mut accepted, mut rejected) = (0, 0);
     for seed in 0..4 {
         let (model, at) = sample(seed, 40, 25);
         let (rows, bytes) = blocks(&model, SIZES);
@@ -165,27 +165,27 @@ fn blocks_with_a_right_checksum_and_wrong_content_harm_nobody() {
                 let (mut rows, mut bytes) = (rows.clone(), bytes.clone());
                 bytes[bit / 8] ^= 1 << (bit % 8);
                 rows[number].crc = crc32c::crc32c(&bytes[start..end]);
-                let base = open(at, rows, bytes).expect("not touched");
+                let base = open(at, rows, bytes).expect("open reads no block");
                 match base.check_block(number) {
                     Ok(()) => accepted += 1,
                     Err(corrupt) => {
                         assert_ne!(corrupt.why, Why::Checksum);
-                        refused += 1;
+                        rejected += 1;
                     }
                 }
-                // A value may be different. The methods must only return without a panic.
+                // Results may differ. The only requirement is that nothing panics.
                 if bit % 11 == 0 {
                     answers(&base, &keys, at);
                 }
             }
         }
     }
-    // Without the checksum, changed bits in values, leases and most keys cannot be found.
-    assert!(accepted > 0 && refused > accepted / 2, "{refused} refused, {accepted} accepted");
+    // Without the checksum, bit flips in values, leases and most keys are undetectable.
+    assert!(accepted > 0 && rejected > accepted / 2, "{rejected} rejected, {accepted} accepted");
 }
 
 #[test]
-fn random_bytes_are_no_block() {
+fn random_corruption_does_not_panic() {
     let mut random = Random::new(11);
     let (model, at) = sample(1, 90, 60);
     let (rows, bytes) = blocks(&model, SIZES);
@@ -193,55 +193,55 @@ fn random_bytes_are_no_block() {
         let (mut rows, mut bytes) = (rows.clone(), bytes.clone());
         let number = random.index(rows.len());
         let (start, len) = (rows[number].offset as usize, rows[number].len as usize);
-        // The root of the archive is at its end, so most changes are made there.
+        // The archive's root is at its end, so concentrate the corruption there.
         let most = if random.percent(80) { len.min(100) } else { len };
         for _ in 0..1 + random.index(8) {
             let byte = start + len - 1 - random.index(most);
             bytes[byte] = [0, 1, 0x7f, 0x80, 0xff, random.index(256) as u8][random.index(6)];
         }
         rows[number].crc = crc32c::crc32c(&bytes[start..start + len]);
-        let base = open(at, rows, bytes).expect("not touched");
+        let base = open(at, rows, bytes).expect("open reads no block");
         answers(&base, &some_keys(&model), at);
     }
 }
 
 #[test]
-fn blocks_that_are_elsewhere_are_refused() {
+fn misplaced_and_missing_blocks_are_rejected() {
     let (model, at) = sample(2, 200, 100);
     let (rows, bytes) = blocks(&model, SIZES);
     let keys = some_keys(&model);
-    let right = answers(&open(at, rows.clone(), bytes.clone()).expect("whole"), &keys, at);
+    let expected = answers(&open(at, rows.clone(), bytes.clone()).expect("intact"), &keys, at);
 
-    // A row with the offset and the checksum of another block.
+    // A descriptor that points at another block, without and with its checksum.
     for a in 0..rows.len() {
         for b in (0..rows.len()).filter(|b| *b != a) {
             let mut wrong = rows.clone();
             (wrong[a].offset, wrong[a].len) = (rows[b].offset, rows[b].len);
-            let base = open(at, wrong.clone(), bytes.clone()).expect("not touched");
+            let base = open(at, wrong.clone(), bytes.clone()).expect("open reads no block");
             assert_eq!(base.check_block(a).map_err(|c| c.why), Err(Why::Checksum));
             wrong[a].crc = rows[b].crc;
-            let base = open(at, wrong, bytes.clone()).expect("not touched");
+            let base = open(at, wrong, bytes.clone()).expect("open reads no block");
             assert!(base.check_block(a).is_err());
-            assert!(missing(&right, &answers(&base, &keys, at)) > 0);
+            assert!(missing(&expected, &answers(&base, &keys, at)) > 0);
         }
     }
 
-    // Rows in another order.
+    // Descriptors out of order.
     let mut wrong = rows.clone();
     wrong.swap(0, 1);
     assert_eq!(open(at, wrong, bytes.clone()).map_err(|c| c.why).err(), Some(Why::OutOfOrder));
 
-    // Only a part of a key's blocks.
+    // A multi-block key without its last block.
     let part = rows.iter().position(|row| row.keys == 0).expect("a key in several blocks");
     let wrong = rows[..=part].to_vec();
     assert_eq!(open(at, wrong, bytes.clone()).map_err(|c| c.why).err(), Some(Why::OutOfOrder));
 
-    // Zeros, and a shorter file.
+    // A zeroed block, and a truncated file.
     for row in &rows {
         let mut zeros = bytes.clone();
         zeros[row.offset as usize..][..row.len as usize].fill(0);
-        let base = open(at, rows.clone(), zeros).expect("not touched");
-        assert!(missing(&right, &answers(&base, &keys, at)) > 0);
+        let base = open(at, rows.clone(), zeros).expect("open reads no block");
+        assert!(missing(&expected, &answers(&base, &keys, at)) > 0);
         let short = bytes[..row.offset as usize + row.len as usize - 1].to_vec();
         assert_eq!(open(at, rows.clone(), short).map_err(|c| c.why).err(), Some(Why::Truncated));
     }
@@ -255,9 +255,9 @@ fn blocks_that_are_elsewhere_are_refused() {
 }
 
 #[test]
-fn a_row_that_lies_is_found() {
-    type Lie = fn(&mut BlockRef);
-    let lies: &[Lie] = &[
+fn a_wrong_descriptor_is_detected() {
+    type Mutation = fn(&mut BlockRef);
+    let mutations: &[Mutation] = &[
         |row| row.keys += 1,
         |row| row.live += 1,
         |row| row.live -= 1,
@@ -271,7 +271,7 @@ fn a_row_that_lies_is_found() {
         |row| _ = row.first_key.pop(),
     ];
     let (rows, bytes, at) = without_parts();
-    for lie in lies {
+    for lie in mutations {
         let mut rows = rows.clone();
         lie(&mut rows[1]);
         match open(at, rows, bytes.clone()) {
@@ -279,21 +279,21 @@ fn a_row_that_lies_is_found() {
             Ok(base) => assert!(base.check_block(1).is_err()),
         }
     }
-    // The revision of the base is below that of some versions.
-    let base = open(Revision(30), rows, bytes).expect("not touched");
+    // Some versions are newer than the base's revision.
+    let base = open(Revision(30), rows, bytes).expect("open reads no block");
     assert!((0..base.blocks().len()).any(|n| base.check_block(n).is_err()));
 }
 
 #[test]
-fn a_fault_stays_and_is_the_first() {
+fn the_first_fault_is_retained() {
     let (rows, mut bytes, at) = without_parts();
     for row in [&rows[0], &rows[2]] {
         bytes[row.offset as usize + 5] ^= 1;
     }
-    let base = open(at, rows.clone(), bytes).expect("not touched");
+    let base = open(at, rows.clone(), bytes).expect("open reads no block");
     assert_eq!((base.fault(), base.touch(&KeyRange::single(&rows[1].first_key))), (None, Ok(())));
-    let third = base.check_block(2).expect_err("damaged");
-    let first = base.touch(&KeyRange::all()).expect_err("damaged");
+    let third = base.check_block(2).expect_err("corrupt");
+    let first = base.touch(&KeyRange::all()).expect_err("corrupt");
     assert_eq!((third.block, first.block), (2, 0));
     assert_eq!(base.fault(), Some(third));
     // Reading the same block again gives the same error, and a cursor skips it.
@@ -301,6 +301,6 @@ fn a_fault_stays_and_is_the_first() {
     let mut cursor = base.cursor(&KeyRange::all());
     assert_eq!(cursor.peek().err(), Some(first));
     cursor.advance();
-    let next = cursor.peek().expect("whole").expect("a key");
+    let next = cursor.peek().expect("intact").expect("a key");
     assert_eq!(next.key(), rows[1].first_key);
 }

@@ -1,4 +1,5 @@
-//! Reads a block byte by byte as described in `docs/formats.md`, so that the format cannot change unnoticed.
+//! Checks a block byte by byte against `docs/formats.md`, so that the format cannot change
+//! unnoticed.
 
 use super::*;
 
@@ -6,7 +7,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-/// The columns of a block, in the order of the fields of its root.
+/// A block's columns, in the field order of its archive root.
 fn columns(block: &[u8]) -> Vec<&[u8]> {
     let root = block.len() - 62;
     let mut end = 0;
@@ -28,7 +29,7 @@ fn columns(block: &[u8]) -> Vec<&[u8]> {
 }
 
 #[test]
-fn every_byte_is_where_it_is_documented() {
+fn the_layout_matches_the_documentation() {
     let mut model = Model::default();
     let mut version = |key: &str, value: &str, create, at: Position, version, lease| {
         let (key, value) = (key.into(), value.into());
@@ -73,7 +74,7 @@ fn every_byte_is_where_it_is_documented() {
 }
 
 #[test]
-fn columns_that_may_be_left_out() {
+fn firsts_is_omitted_and_tops_samples_the_hints() {
     let mut model = Model::default();
     for n in 0..100 {
         let (key, at) = (format!("{n:03}").into_bytes(), (Revision(n + 2), 0));

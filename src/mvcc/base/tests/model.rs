@@ -1,4 +1,4 @@
-//! Builds several images from random histories, each from the one before, and compares all methods with the model.
+//! Builds a chain of images from random histories, and compares every read method with the model.
 
 use super::*;
 use crate::mvcc::Layer;
@@ -19,7 +19,7 @@ struct World {
 }
 
 impl World {
-    /// Writes into layers without common keys, and builds the next image.
+    /// Writes to layers with disjoint keys, and builds the next image.
     fn checkpoint(&mut self, writes: usize) {
         let mut layers: Vec<Store> = (0..1 + self.random.index(4)).map(|_| Store::new()).collect();
         // Sometimes only a few adjacent keys change.
@@ -43,7 +43,7 @@ impl World {
         let builder = Builder::with_sizes(&mut memory, self.compacted, self.sizes);
         let layers: Vec<&Layer> = layers.iter().map(|store| &store.active).collect();
         let rows = feed(builder, self.base.as_ref(), &layers, self.compacted);
-        let rows = rows.expect("memory keeps what it gets");
+        let rows = rows.expect("the in-memory sink cannot fail");
         self.files.insert(file, Arc::new(memory.bytes));
         self.reused += rows.iter().filter(|row| row.file != file).count();
         self.parts += rows.iter().filter(|row| row.keys == 0).count();
@@ -54,7 +54,7 @@ impl World {
 
     fn check_whole(&self) {
         let base = self.base.as_ref().expect("built");
-        (0..base.blocks().len()).for_each(|n| base.check_block(n).expect("whole"));
+        (0..base.blocks().len()).for_each(|n| base.check_block(n).expect("intact"));
         let rows: Vec<&Row> = self.model.rows().collect();
         let newest = self.model.keys.values().map(|rows| rows.last().expect("a version"));
         let live = newest.clone().filter(|row| row.is_live());
@@ -67,7 +67,7 @@ impl World {
             assert_eq!(base.rank(&row.key), Ok(rank as u64));
         }
         let mut leased = Vec::new();
-        base.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("whole");
+        base.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("intact");
         let bound = newest.filter(|row| row.lease.is_some());
         assert_eq!(leased, bound.map(|row| (row.key.clone(), row.lease)).collect::<Vec<_>>());
         assert_eq!(base.fault(), None);
@@ -99,7 +99,7 @@ impl World {
 
         let mut cursor = base.cursor(&range);
         for (key, rows) in self.model.keys.iter().filter(|(key, _)| range.contains(key)) {
-            let found = cursor.peek().expect("whole").expect("as many as the model has");
+            let found = cursor.peek().expect("intact").expect("as many as the model has");
             assert_eq!(found.key(), key);
             assert_eq!(found.versions().map(row).collect::<Vec<_>>(), *rows);
             assert_eq!((found.len(), found.get(rows.len())), (rows.len(), None));
@@ -108,7 +108,7 @@ impl World {
             assert_eq!(found.at(through).map(row), at);
             cursor.advance();
         }
-        assert!(cursor.peek().expect("whole").is_none());
+        assert!(cursor.peek().expect("intact").is_none());
 
         let known = self.model.keys.contains_key(&key);
         let mut cursor = base.cursor(&range);
@@ -159,7 +159,7 @@ fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: us
 }
 
 #[test]
-fn images_on_images_of_few_keys_with_long_histories() {
+fn incremental_images_of_few_keys_with_long_histories() {
     let mut parts = 0;
     for seed in 0..30 {
         parts += run(seed, 12, BlockSizes { block: 700, part: 500 }, 12, 80).parts;
@@ -168,22 +168,22 @@ fn images_on_images_of_few_keys_with_long_histories() {
 }
 
 #[test]
-fn images_on_images_of_many_keys() {
+fn incremental_images_of_many_keys() {
     let mut reused = 0;
     for seed in 100..112 {
         reused += run(seed, 700, BlockSizes { block: 2_000, part: 100_000 }, 15, 200).reused;
     }
-    assert!(reused > 400, "most blocks stay where they are");
+    assert!(reused > 400, "most blocks are reused");
 }
 
 #[test]
-fn images_of_whole_blocks() {
+fn images_with_production_block_sizes() {
     run(7, 20_000, SIZES_AS_WRITTEN, 3, 12_000);
 }
 
 #[test]
-fn an_empty_image_answers() {
-    let base = open(Revision(7), Vec::new(), Vec::new()).expect("nothing to be wrong");
+fn an_empty_image_is_readable() {
+    let base = open(Revision(7), Vec::new(), Vec::new()).expect("an empty image is valid");
     assert_eq!((base.keys(), base.live(), base.versions()), (0, 0, 0));
     assert_eq!(base.newest(b"a"), Ok(None));
     assert_eq!(base.rank(b"a"), Ok(0));
@@ -191,7 +191,7 @@ fn an_empty_image_answers() {
         base.cursor(&KeyRange::all())
             .peek()
             .map(|k: Option<KeyRef<'_>>| k.is_none())
-            .expect("whole")
+            .expect("intact")
     );
     assert_eq!(base.history(&[KeyRange::all()], Revision::ZERO, Revision::MAX).count(), 0);
     assert_eq!(base.touch(&KeyRange::all()), Ok(()));
