@@ -1,4 +1,5 @@
-//! Changes of users and roles: which ones etcd accepts, in which order it checks, and the resulting redo record.
+//! Validates changes to users and roles, with the same checks in the same order as etcd, and builds
+//! their redo records.
 
 use std::fmt;
 
@@ -8,7 +9,7 @@ use cored_proto::authpb::{Permission, Role, User, UserAddOptions};
 use super::{ROOT, Refusal, Store};
 use crate::redo::Auth;
 
-/// A request of an administrator. Passwords are already bcrypt hashes.
+/// An administrative request. Passwords are already hashed with bcrypt.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "these are etcd's requests")]
 pub enum Command {
@@ -52,7 +53,7 @@ pub enum Command {
     },
 }
 
-/// The bcrypt hash of a password; empty for a user without a password. It is never printed.
+/// A bcrypt password hash, empty for a user without a password. `Debug` redacts it.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Hash(pub Bytes);
 
@@ -63,10 +64,7 @@ impl fmt::Debug for Hash {
 }
 
 impl Store {
-    /// The redo record of a command; `None` if it changes nothing.
-    ///
-    /// # Errors
-    /// The reason why etcd refuses the command.
+    /// Validates `command` and returns its redo record, or `None` if it is a no-op.
     pub fn change(&self, command: &Command) -> Result<Option<Auth>, Refusal> {
         match command {
             Command::Enable => self.enable(),
@@ -126,7 +124,7 @@ impl Store {
         }
         let root = self.user(ROOT).ok_or(Refusal::RootUserNotExist)?;
         refuse_if(!root.has_role(ROOT), Refusal::RootRoleNotExist)?;
-        // The only change that does not raise the auth revision.
+        // The only change that does not increment the auth revision.
         Ok(Some(Auth { enabled: true, ..self.same() }))
     }
 
@@ -148,7 +146,7 @@ impl Store {
 
     fn grant_role(&self, user: &str, role: &str) -> Result<Option<Auth>, Refusal> {
         let mut user = self.user_record(user)?;
-        // The role root can be granted even if it was never added.
+        // The root role can be granted without having been added.
         refuse_if(role != ROOT && self.role(role).is_none(), Refusal::RoleNotFound)?;
         match user.roles.binary_search_by(|granted| granted.as_str().cmp(role)) {
             Ok(_) => Ok(None),
@@ -159,8 +157,10 @@ impl Store {
         }
     }
 
-    /// Grants a permission, or changes the type of one with the same range. (etcd does not find that one if another
-    /// permission has the same first key, and keeps both. So a permission that should be reduced stays.)
+    /// Grants a permission, or updates the type of an existing one with the same range.
+    ///
+    /// etcd can miss the existing permission if another one has the same start key. It then keeps
+    /// both, so an intended downgrade has no effect.
     fn grant_permission(
         &self,
         role: &str,
@@ -198,24 +198,24 @@ impl Store {
         Auth { roles: vec![(role.name.clone(), Some(role))], ..self.next() }
     }
 
-    /// A record that changes nothing.
+    /// A no-op record.
     #[must_use]
     pub fn same(&self) -> Auth {
         Auth { enabled: self.enabled, revision: self.revision, ..Auth::default() }
     }
 
-    /// Whether this store has a later change than `change`.
+    /// Whether this store is newer than `change`.
     #[must_use]
     pub fn is_after(&self, change: &Auth) -> bool {
         self.same().version() > change.version()
     }
 
-    /// A record that only raises the auth revision.
+    /// A record that only increments the auth revision.
     fn next(&self) -> Auth {
         Auth { revision: self.revision + 1, ..self.same() }
     }
 }
 
-fn refuse_if(wrong: bool, refusal: Refusal) -> Result<(), Refusal> {
-    if wrong { Err(refusal) } else { Ok(()) }
+fn refuse_if(condition: bool, refusal: Refusal) -> Result<(), Refusal> {
+    if condition { Err(refusal) } else { Ok(()) }
 }

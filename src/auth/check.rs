@@ -1,5 +1,6 @@
-//! Which permissions each request needs, and whether the caller has them. Some requests name only a lease; the
-//! engine then checks the keys of that lease with [`Store::forbidden`].
+//! Authorization: the permissions that each request needs, and whether the caller has them. For
+//! requests that name only a lease, the engine checks the attached keys against
+//! [`Store::forbidden`].
 
 use std::sync::Arc;
 
@@ -11,53 +12,51 @@ use super::rights::{Keys, Rights};
 use super::{Principal, ROOT, Refusal, Store};
 use crate::keys::KeyRange;
 
-/// The kind of access that a caller needs for some keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
     /// Read or watch keys.
     Read,
-    /// Write or delete keys.
+    /// Put or delete keys.
     Write,
 }
 
 type CheckResult = Result<(), Refusal>;
 
-/// Says at which auth revision a request was checked. The request may be carried out as long as that revision
-/// is the current one. A permit is sent with the request to other cores and members.
+/// Records the auth revision at which a request was authorized. The request may execute as long as
+/// that revision is current. The permit travels with the request to other cores and members.
 ///
-/// The number is twice the auth revision, plus one if authentication was enabled, since enabling it does not
+/// The value is `2 * auth revision + enabled`. The flag is needed because enabling auth does not
 /// change the revision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Permit(u64);
 
 impl Permit {
-    /// For requests of the member itself.
+    /// The permit for the member's internal requests.
     pub const MEMBER: Permit = Permit(u64::MAX);
 
-    /// The permit as it is sent to other members, where small numbers are short: [`Permit::MEMBER`] is 0.
+    /// The wire encoding. It maps [`Permit::MEMBER`] to 0 because small numbers encode compactly.
     #[must_use]
     pub fn number(self) -> u64 {
         self.0.wrapping_add(1)
     }
 
-    /// The permit that has this [number](Permit::number).
+    /// The inverse of [`Permit::number`].
     #[must_use]
     pub fn from_number(number: u64) -> Permit {
         Permit(number.wrapping_sub(1))
     }
 
-    /// Whether authentication was disabled when the request was checked.
-    fn is_unasked(self) -> bool {
+    fn was_auth_disabled(self) -> bool {
         self.0 & 1 == 0
     }
 }
 
-/// Keys that a caller may not read, or may not write.
+/// The keys for which a caller lacks a given kind of access.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Forbidden {
     /// In ascending order; empty if the caller may access all keys.
     pub ranges: Vec<KeyRange>,
-    /// The error if a request needs one of these keys.
+    /// The error to return if a request touches one of these keys.
     pub why: Refusal,
 }
 
@@ -68,10 +67,7 @@ impl Default for Forbidden {
 }
 
 impl Forbidden {
-    /// Checks that none of `keys` is forbidden.
-    ///
-    /// # Errors
-    /// [`Forbidden::why`].
+    /// Fails with [`Forbidden::why`] if any of `keys` is forbidden.
     pub fn check(&self, keys: &[Bytes]) -> CheckResult {
         let is_forbidden = |key: &Bytes| self.ranges.iter().any(|range| range.contains(key));
         if keys.iter().any(is_forbidden) { Err(self.why) } else { Ok(()) }
@@ -79,12 +75,13 @@ impl Forbidden {
 }
 
 impl Store {
-    /// Checks that the caller may read or write the keys of a range. A user with the role root may do so for all
-    /// keys, and so may everyone while authentication is disabled.
+    /// Checks that the caller has `access` to every key in a range. Users with the root role always
+    /// do, and so does everyone while auth is disabled.
     ///
     /// # Errors
-    /// [`Refusal::UserEmpty`] if the caller is unknown, [`Refusal::OldRevision`] if users or roles have changed
-    /// since it was identified, [`Refusal::PermissionDenied`].
+    /// - [`Refusal::UserEmpty`] if the caller is unauthenticated.
+    /// - [`Refusal::OldRevision`] if users or roles have changed since it authenticated.
+    /// - [`Refusal::PermissionDenied`] otherwise.
     pub fn check(
         &self,
         who: Option<&Principal>,
@@ -98,7 +95,7 @@ impl Store {
         }
     }
 
-    /// The keys that the caller may read or write; `None` for all keys.
+    /// The keys that the caller may access, or `None` if it is unrestricted.
     fn keys_for(&self, who: Option<&Principal>, access: Access) -> Result<Option<&Keys>, Refusal> {
         if !self.enabled {
             return Ok(None);
@@ -121,12 +118,12 @@ impl Store {
         }))
     }
 
-    /// Whether a watch that `who` began earlier may continue.
+    /// Whether an existing watch by `who` is still authorized.
     #[must_use]
     pub fn may_go_on(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
         let Some(Principal { user, revision }) = who else { return !self.enabled };
         let now = Principal { user: Arc::clone(user), revision: self.revision };
-        // In requests, a zero byte stands for the lowest key, and as `range_end` for no end.
+        // In requests, a zero byte means the lowest key as `key`, and unbounded as `range_end`.
         let key = if range.start.is_empty() { b"\0" } else { range.start.as_slice() };
         let end = range.end.as_deref().unwrap_or(b"\0");
         !self.enabled
@@ -134,10 +131,7 @@ impl Store {
                 && self.check(Some(&now), Access::Read, key, end).is_ok()
     }
 
-    /// Checks that the caller has the role root, or that authentication is disabled.
-    ///
-    /// # Errors
-    /// [`Refusal::UserEmpty`], [`Refusal::UserNotFound`], [`Refusal::PermissionDenied`].
+    /// Checks that the caller has the root role, unless auth is disabled.
     pub fn check_admin(&self, who: Option<&Principal>) -> CheckResult {
         if !self.enabled {
             return Ok(());
@@ -147,33 +141,28 @@ impl Store {
         if user.has_role(ROOT) { Ok(()) } else { Err(Refusal::PermissionDenied) }
     }
 
-    /// Checks that the caller was identified, or that authentication is disabled.
-    ///
-    /// # Errors
-    /// [`Refusal::UserEmpty`].
+    /// Checks that the caller is authenticated, unless auth is disabled.
     pub fn check_known(&self, who: Option<&Principal>) -> CheckResult {
         if self.enabled && who.is_none() { Err(Refusal::UserEmpty) } else { Ok(()) }
     }
 
-    /// The permit for a request that this store allows.
+    /// The permit for a request authorized against this store.
     #[must_use]
     pub fn permit(&self) -> Permit {
         Permit(2 * self.revision + u64::from(self.enabled))
     }
 
-    /// Checks that a request with this permit may still be carried out.
-    ///
-    /// # Errors
-    /// [`Refusal::UserEmpty`], [`Refusal::OldRevision`]: users or roles have changed since.
+    /// Checks that `permit` is still valid, that is, auth has not been enabled and no user or role
+    /// has changed since it was issued.
     pub fn admit(&self, permit: Permit) -> CheckResult {
         if !self.enabled || permit == Permit::MEMBER || permit == self.permit() {
             return Ok(());
         }
-        Err(if permit.is_unasked() { Refusal::UserEmpty } else { Refusal::OldRevision })
+        Err(if permit.was_auth_disabled() { Refusal::UserEmpty } else { Refusal::OldRevision })
     }
 
-    /// The keys that the caller may not access. For requests that name a lease and not its keys: they are refused if
-    /// the lease has one of these.
+    /// The keys that the caller may not access. A request that names a lease is rejected if any of
+    /// them is attached to the lease.
     #[must_use]
     pub fn forbidden(&self, who: Option<&Principal>, access: Access) -> Forbidden {
         match self.keys_for(who, access) {
@@ -186,27 +175,16 @@ impl Store {
         }
     }
 
-    /// Checks a range.
-    ///
-    /// # Errors
-    /// As [`Store::check`].
     pub fn check_range(&self, who: Option<&Principal>, range: &pb::RangeRequest) -> CheckResult {
         self.check(who, Access::Read, &range.key, &range.range_end)
     }
 
-    /// Checks a put. The caller must check separately the other keys that are attached to the lease of the put.
-    ///
-    /// # Errors
-    /// As [`Store::check`].
+    /// Authorizes a put. The other keys attached to its lease must be checked separately.
     pub fn check_put(&self, who: Option<&Principal>, put: &pb::PutRequest) -> CheckResult {
         self.check(who, Access::Write, &put.key, b"")?;
         if put.prev_kv { self.check(who, Access::Read, &put.key, b"") } else { Ok(()) }
     }
 
-    /// Checks a deletion.
-    ///
-    /// # Errors
-    /// As [`Store::check`].
     pub fn check_delete(
         &self,
         who: Option<&Principal>,
@@ -217,11 +195,8 @@ impl Store {
         if delete.prev_kv { self.check(who, Access::Read, key, range_end) } else { Ok(()) }
     }
 
-    /// Checks a transaction: its comparisons and both branches, with nested transactions. Every caller may run a
-    /// transaction that names no key.
-    ///
-    /// # Errors
-    /// As [`Store::check`].
+    /// Authorizes a transaction's compares and both branches, including nested transactions. A
+    /// transaction that names no key is always allowed.
     pub fn check_txn(&self, who: Option<&Principal>, txn: &pb::TxnRequest) -> CheckResult {
         for compare in &txn.compare {
             self.check(who, Access::Read, &compare.key, &compare.range_end)?;

@@ -1,8 +1,8 @@
-//! Users, roles and permissions: etcd's rules for changing them, and whether a caller may make a request.
+//! Users, roles and permissions: etcd's rules for changing them and for authorizing requests.
 //!
-//! All decisions depend only on the [`Store`], which is the same on every core and member at one auth
-//! revision. So a decision made at a revision is valid everywhere as long as the revision does not change.
-//! Passwords are hashed, and callers are identified, elsewhere.
+//! Every decision depends only on the [`Store`], which is identical on all cores and members at a
+//! given auth revision. A decision therefore stays valid everywhere until the auth revision
+//! changes. Password hashing and authentication happen elsewhere.
 
 mod change;
 mod check;
@@ -21,37 +21,35 @@ pub use check::{Access, Forbidden, Permit};
 use crate::redo::Auth;
 use rights::Rights;
 
-/// The name of the user that must exist before authentication is enabled, and of the role that may do everything.
+/// The name of the user that must exist before auth can be enabled, and of the superuser role.
 pub const ROOT: &str = "root";
 
-/// The caller of a request, according to its token or certificate.
+/// The caller of a request, as identified by its token or client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
-    /// The user's name. There may be no such user.
+    /// The user name. The user does not necessarily exist.
     pub user: Arc<str>,
-    /// The auth revision at which the caller was identified.
+    /// The auth revision at which the caller was authenticated.
     pub revision: u64,
 }
 
-/// A simple token that a member has issued. It sends it to all other members, so that they accept it, too.
+/// A simple token. The issuing member broadcasts it so that the other members accept it too.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// The token.
     pub token: String,
-    /// The user.
     pub user: Arc<str>,
-    /// The auth revision at the login.
+    /// The auth revision at which the token was issued.
     pub since: u64,
 }
 
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without the token, which is a secret.
+        // Omit the token, which is a secret.
         f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
-/// Why a change of users or roles, or any request of a caller, is refused. A refused request changes nothing.
+/// Why the auth rules reject a request. A rejected request has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the texts say it")]
 pub enum Refusal {
@@ -61,7 +59,7 @@ pub enum Refusal {
     RootRoleNotExist,
     #[error("user name already exists")]
     UserAlreadyExist,
-    /// Also: the request has neither a token nor a certificate.
+    /// Also returned if the request has neither a token nor a certificate.
     #[error("user name is empty")]
     UserEmpty,
     #[error("user name not found")]
@@ -80,7 +78,7 @@ pub enum Refusal {
     RoleNotGranted,
     #[error("permission is not granted to the role")]
     PermissionNotGranted,
-    /// The account has no password, or the given hash is not valid.
+    /// The user has no password, or the given hash is invalid.
     #[error("authentication failed, password was given for no password user")]
     NoPasswordUser,
     #[error("revision of auth store is old")]
@@ -94,22 +92,21 @@ pub enum Refusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Store {
     enabled: bool,
-    /// One more than the number of changes of users and roles.
+    /// Starts at 1 and increases with every change to users or roles.
     revision: u64,
-    /// The auth revision at which authentication was last disabled: earlier logins are not valid.
+    /// The auth revision at which auth was last disabled. Older tokens are invalid.
     disabled_at: u64,
     users: BTreeMap<Bytes, Arc<User>>,
     roles: BTreeMap<Bytes, Arc<authpb::Role>>,
 }
 
-/// One user.
 #[derive(Clone, Debug, Default)]
 pub struct User {
     record: authpb::User,
-    /// The auth revision at which the password was set: earlier logins are not valid.
+    /// The auth revision at which the password was set. Older tokens are invalid.
     since: u64,
-    /// The permissions of all its roles, computed when first needed. If a role changes, its users are replaced by
-    /// new [`User`]s.
+    /// The union of the permissions of the user's roles, computed lazily. Changing a role
+    /// invalidates it by replacing the [`User`].
     rights: OnceLock<Rights>,
 }
 
@@ -129,54 +126,51 @@ impl Default for Store {
 }
 
 impl Store {
-    /// Whether authentication is enabled.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// The auth revision: it grows with each change of users or roles.
+    /// The auth revision, which increases with every change to users or roles.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether the store is still as it was when it was new.
+    /// Whether the store is still in its initial state.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Store::default()
     }
 
-    /// The user of this name.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name.as_bytes()).map(|user| &**user)
     }
 
-    /// The role of this name.
     #[must_use]
     pub fn role(&self, name: &str) -> Option<&authpb::Role> {
         self.roles.get(name.as_bytes()).map(|role| &**role)
     }
 
-    /// All users, by name.
+    /// All users, sorted by name.
     pub fn users(&self) -> impl Iterator<Item = &authpb::User> {
         self.users.values().map(|user| &user.record)
     }
 
-    /// All roles, by name.
+    /// All roles, sorted by name.
     pub fn roles(&self) -> impl Iterator<Item = &authpb::Role> {
         self.roles.values().map(|role| &**role)
     }
 
-    /// Whether a login of `user` at an auth revision is still valid. It is not if the password has changed since, the
-    /// user was deleted, or authentication was disabled.
+    /// Whether a token issued to `user` at auth revision `revision` is still valid. Changing the
+    /// password, deleting the user or disabling auth invalidates it.
     #[must_use]
     pub fn honours(&self, user: &str, revision: u64) -> bool {
         revision >= self.disabled_at && self.user(user).is_some_and(|user| user.since <= revision)
     }
 
-    /// Whether `change`, which is not applied yet, takes access to something from any caller.
+    /// Whether applying `change` would revoke access from any caller.
     #[must_use]
     pub fn loses_by(&self, change: &Auth) -> bool {
         let role_loses = |(name, new): &(Bytes, Option<authpb::Role>)| {
@@ -198,7 +192,7 @@ impl Store {
             || change.users.iter().any(user_loses)
     }
 
-    /// Applies a redo record. Applying it twice has the same result.
+    /// Applies a redo record. Idempotent.
     pub fn apply(&mut self, change: &Auth) {
         let Auth { enabled, revision, users, roles } = change;
         if self.enabled && !enabled {
@@ -210,7 +204,7 @@ impl Store {
                 Some(role) => drop(self.roles.insert(name.clone(), Arc::new(role.clone()))),
                 None => drop(self.roles.remove(name)),
             }
-            self.role_changed(name, role.is_none());
+            self.invalidate_role(name, role.is_none());
         }
         for (name, user) in users {
             match user {
@@ -229,8 +223,8 @@ impl Store {
         }
     }
 
-    /// Resets the computed rights of all users who have the role, and takes it from them if it was deleted.
-    fn role_changed(&mut self, name: &[u8], gone: bool) {
+    /// Clears the cached permissions of the role's users, and revokes the role if it was deleted.
+    fn invalidate_role(&mut self, name: &[u8], gone: bool) {
         for user in self.users.values_mut() {
             if !user.record.roles.iter().any(|role| role.as_bytes() == name) {
                 continue;
@@ -269,19 +263,17 @@ impl Store {
 }
 
 impl User {
-    /// etcd's message of the user.
     #[must_use]
     pub fn record(&self) -> &authpb::User {
         &self.record
     }
 
-    /// Whether the user has a role.
     #[must_use]
     pub fn has_role(&self, role: &str) -> bool {
         self.record.roles.iter().any(|granted| granted == role)
     }
 
-    /// Whether the user can log in only by certificate, not by password.
+    /// Whether the user can authenticate only with a certificate.
     #[must_use]
     pub fn has_no_password(&self) -> bool {
         self.record.options.is_some_and(|options| options.no_password)

@@ -1,4 +1,4 @@
-//! The permissions of several roles together: the keys that a user may read, and those that it may write.
+//! A user's effective permissions: the union of its roles' readable and writable key ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -7,7 +7,6 @@ use cored_proto::authpb::{self, permission::Type};
 
 use crate::keys::KeyRange;
 
-/// The keys that a user may read, and those that it may write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rights {
     pub(super) read: Keys,
@@ -18,7 +17,7 @@ impl Rights {
     pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a authpb::Permission>) -> Rights {
         let mut rights = Rights::default();
         for permission in permissions {
-            // An unknown type of permission allows nothing, as in etcd.
+            // An unknown permission type grants nothing, as in etcd.
             let (read, write) = match Type::try_from(permission.perm_type) {
                 Ok(Type::Read) => (true, false),
                 Ok(Type::Write) => (false, true),
@@ -35,12 +34,13 @@ impl Rights {
     }
 }
 
-/// A set of keys as ranges that neither overlap nor touch: the start of each, and its end, or `None` for no end.
+/// A key set, stored as disjoint, non-adjacent ranges. Maps start to end (`None` if unbounded).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Keys(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl Keys {
-    /// Adds a range of a permission: without `range_end` it is one key, with a zero byte all keys from `key` on.
+    /// Adds a permission's range. An empty `range_end` means a single key, a zero byte means
+    /// unbounded.
     fn add(&mut self, key: &[u8], range_end: &[u8]) {
         let mut start = key.to_vec();
         let mut end = match range_end {
@@ -48,16 +48,16 @@ impl Keys {
             [0] => None,
             end => Some(end.to_vec()),
         };
-        // Such permissions cannot be granted today, but very old stores may have some.
+        // Such permissions can no longer be granted, but very old stores may contain them.
         if key.is_empty() || end.as_ref().is_some_and(|end| *end <= start) {
             return;
         }
-        // Joins every range that begins at or before the end of this one, and ends at or after its start.
+        // Merge every range that overlaps or is adjacent to this one.
         while let Some((first, last)) = self.before_end(end.as_deref())
             && last.as_ref().is_none_or(|last| *last >= start)
         {
             let first = first.clone();
-            let last = self.0.remove(&first).expect("just seen");
+            let last = self.0.remove(&first).expect("the range was just found");
             start = start.min(first);
             end = match (end, last) {
                 (Some(a), Some(b)) => Some(a.max(b)),
@@ -74,17 +74,17 @@ impl Keys {
         }
     }
 
-    /// The last range that begins at `key` or before it.
+    /// The last range that starts at or before `key`.
     fn up_to(&self, key: &[u8]) -> Option<(&Vec<u8>, &Option<Vec<u8>>)> {
         self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()
     }
 
-    /// All keys that are not in the set, in ascending order.
+    /// The complement of the set, in ascending order.
     pub(super) fn gaps(&self) -> Vec<KeyRange> {
         let mut gaps = Vec::with_capacity(self.0.len() + 1);
         let mut start = Some(Vec::new());
         for (first, last) in &self.0 {
-            let begin = start.take().expect("only the last range has no end");
+            let begin = start.take().expect("only the last range is unbounded");
             gaps.push(KeyRange { start: begin, end: Some(first.clone()) });
             start.clone_from(last);
         }
@@ -92,7 +92,8 @@ impl Keys {
         gaps
     }
 
-    /// Whether all keys of a range are in the set. Of an inverted range, which is empty, `key` must be.
+    /// Whether the set contains the whole range. For an inverted (empty) range, it must contain
+    /// `key`.
     pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         let Some((_, last)) = self.up_to(key) else { return false };
         let Some(last) = last else { return true };
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_are_one() {
+    fn adjacent_ranges_are_merged() {
         let joined = keys(&[("a", "c"), ("x", ""), ("c", "e"), ("g", "m"), ("d", "h")]);
         let ranges: Vec<_> = joined.0.into_iter().collect();
         let range = |start: &str, end: &str| (start.into(), Some(end.into()));
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_and_ranges_are_everything() {
+    fn gaps_are_the_complement_of_the_ranges() {
         let range = |start: &str, end: &str| KeyRange {
             start: start.into(),
             end: (end != "∞").then(|| end.into()),
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_covered_only_as_a_whole() {
+    fn a_partially_covered_range_is_not_covered() {
         let some = keys(&[("a", "c"), ("c", "e"), ("k", ""), ("x", "\0")]);
         for (key, end, covered) in [
             ("a", "", true),

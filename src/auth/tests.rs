@@ -6,7 +6,7 @@ use pb::request_op::Request;
 use super::*;
 use crate::keys::KeyRange;
 
-/// Applies a command. Returns the new auth revision, `-` if nothing has changed, or the refusal.
+/// Applies a command. Returns the new auth revision, `-` for a no-op, or the error text.
 fn run(store: &mut Store, command: Command) -> String {
     match store.change(&command) {
         Ok(Some(change)) => {
@@ -60,7 +60,7 @@ fn delete_role(name: &str) -> Command {
     Command::RoleDelete { name: name.into() }
 }
 
-/// A store with `root` and with `ann`, who may read and write `a/…`, enabled.
+/// A store with auth enabled and two users: `root`, and `ann`, who may read and write `a/…`.
 fn guarded() -> Store {
     let mut store = Store::default();
     for command in [
@@ -82,9 +82,9 @@ fn principal(store: &Store, user: &str) -> Option<Principal> {
     Some(Principal { user: user.into(), revision: store.revision() })
 }
 
-/// The whole life of a store, with the answers that etcd 3.7.3 gave to the same requests.
+/// The expected results are etcd 3.7.3's responses to the same requests.
 #[test]
-fn changes_have_etcds_conditions_and_revisions() {
+fn errors_and_revisions_match_etcd() {
     let mut store = Store::default();
     assert_eq!((store.revision(), store.is_empty()), (1, true));
     for (command, expected) in [
@@ -130,13 +130,13 @@ fn changes_have_etcds_conditions_and_revisions() {
         (Command::Disable, "12"),
         (delete_user("root"), "13"),
     ] {
-        let asked = format!("{command:?}");
-        assert_eq!(run(&mut store, command), expected, "{asked}");
+        let description = format!("{command:?}");
+        assert_eq!(run(&mut store, command), expected, "{description}");
     }
 }
 
 #[test]
-fn a_permission_that_is_granted_again_is_replaced() {
+fn regranting_a_permission_replaces_it() {
     let mut store = guarded();
     run(&mut store, allow("a", Type::Write, "a/", ""));
     run(&mut store, allow("a", Type::Read, "a/", "a0"));
@@ -151,7 +151,7 @@ fn a_permission_that_is_granted_again_is_replaced() {
 }
 
 #[test]
-fn a_password_changes_only_where_there_is_one() {
+fn changing_the_password_of_a_no_password_user_has_no_effect() {
     let mut store = guarded();
     let options = Some(authpb::UserAddOptions { no_password: true });
     let certified = Command::UserAdd { name: "cn".into(), password: Hash::default(), options };
@@ -172,13 +172,13 @@ fn a_password_changes_only_where_there_is_one() {
 }
 
 #[test]
-fn a_login_counts_until_the_password_or_the_user_goes_or_nobody_needs_it() {
+fn password_change_user_deletion_and_disabling_auth_invalidate_tokens() {
     let mut store = guarded();
     let at = store.revision();
     assert!(store.honours("ann", at) && !store.honours("bob", at));
     run(&mut store, user("bob"));
     run(&mut store, revoke("ann", "a"));
-    assert!(store.honours("ann", at), "others may change, and her roles");
+    assert!(store.honours("ann", at), "unrelated changes keep the token valid");
     let password = Some(Hash("new".into()));
     run(&mut store, Command::UserChangePassword { name: "ann".into(), password });
     assert!(!store.honours("ann", at) && store.honours("ann", store.revision()));
@@ -190,11 +190,11 @@ fn a_login_counts_until_the_password_or_the_user_goes_or_nobody_needs_it() {
     run(&mut store, delete_user("ann"));
     assert!(!store.honours("ann", at));
     run(&mut store, user("ann"));
-    assert!(!store.honours("ann", at), "a user of the same name is another one");
+    assert!(!store.honours("ann", at), "a recreated user is a different user");
 }
 
 #[test]
-fn who_may_what_is_asked_in_etcds_order() {
+fn checks_run_in_the_same_order_as_in_etcd() {
     let mut store = guarded();
     let ann = principal(&store, "ann");
     let check = |store: &Store, who: &Option<Principal>| {
@@ -212,7 +212,7 @@ fn who_may_what_is_asked_in_etcds_order() {
     assert_eq!(store.check_known(None), Err(Refusal::UserEmpty));
     assert_eq!(store.check_known(ann.as_ref()), Ok(()));
 
-    // After any change, requests must be checked again, except those of users with the role root.
+    // Any change makes earlier principals stale, except for admin checks.
     let root = principal(&store, "root");
     run(&mut store, role("new"));
     assert_eq!(check(&store, &ann), Err(Refusal::OldRevision));
@@ -224,19 +224,15 @@ fn who_may_what_is_asked_in_etcds_order() {
     assert_eq!(store.check_known(None), Ok(()));
 }
 
-/// The computed rights of a user are updated when its roles change.
 #[test]
-fn rights_follow_the_roles() {
+fn cached_permissions_track_role_changes() {
     let mut store = guarded();
     let may = |store: &Store, key: &[u8], end: &[u8]| {
         store.check(principal(store, "ann").as_ref(), Access::Read, key, end).is_ok()
     };
     assert!(may(&store, b"a/", b"a0") && !may(&store, b"b", b""));
     run(&mut store, allow("a", Type::Read, "a0", "c"));
-    assert!(
-        may(&store, b"a/1", b"c") && may(&store, b"b", b""),
-        "two roles' ranges that touch are one"
-    );
+    assert!(may(&store, b"a/1", b"c") && may(&store, b"b", b""), "adjacent ranges are merged");
     run(&mut store, forbid("a", "a/", "a0"));
     assert!(!may(&store, b"a/1", b"") && may(&store, b"b", b""));
     run(&mut store, revoke("ann", "a"));
@@ -246,11 +242,11 @@ fn rights_follow_the_roles() {
     run(&mut store, delete_role("a"));
     assert!(!may(&store, b"b", b""));
     run(&mut store, role("a"));
-    assert!(!may(&store, b"b", b""), "a role of the same name is another one");
+    assert!(!may(&store, b"b", b""), "a recreated role is a different role");
 }
 
 #[test]
-fn who_watches_goes_on_until_the_right_is_gone() {
+fn a_watch_continues_until_its_permission_is_revoked() {
     let mut store = guarded();
     let ann = principal(&store, "ann");
     let goes_on = |store: &Store, who: &Option<Principal>, key: &str, end: &str| {
@@ -287,9 +283,9 @@ fn op(request: Request) -> Vec<pb::RequestOp> {
     vec![pb::RequestOp { request: Some(request) }]
 }
 
-/// CVE-2026-33343, CVE-2026-44283: every part of a transaction is checked, also the branch that does not run.
+/// CVE-2026-33343, CVE-2026-44283: every operation is authorized, even in the branch not taken.
 #[test]
-fn a_transaction_needs_every_permission_of_its_parts() {
+fn a_transaction_needs_permission_for_every_operation() {
     let mut store = guarded();
     run(&mut store, role("w"));
     run(&mut store, allow("w", Type::Write, "w", ""));
@@ -344,7 +340,7 @@ fn a_hash_is_never_printed() {
     assert!(!format!("{:?}", user("ann")).contains("hash of"));
 }
 
-/// Very old stores have permissions that cannot be granted today.
+/// Very old stores may contain permissions that can no longer be granted.
 #[test]
 fn a_permission_without_a_key_allows_nothing() {
     let mut store = guarded();

@@ -1,23 +1,23 @@
-//! Deadlines of leases, in milliseconds of a monotonic clock that the caller passes, and which remaining
-//! times must be logged so that they survive a restart. The caller logs them and ends the leases. Every
-//! operation on one lease is O(log leases).
+//! Tracks lease deadlines, and decides when a lease's remaining TTL must be logged so that it
+//! survives a restart.
+//!
+//! The caller supplies monotonic time in milliseconds, does the logging and revokes expired leases.
+//! Every operation on a single lease is O(log leases).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::keys::LeaseId;
 
-/// The remaining time of a lease is logged again when it is this many seconds less than the logged one…
+/// A lease's remaining TTL is logged again once it has dropped below the logged value by
+/// `max(LOST_MIN_S, ttl / LOST_PART)` seconds.
 const LOST_MIN_S: i64 = 5;
-/// …or one such part of its time to live, whichever is more.
 const LOST_PART: i64 = 10;
 
-/// The result of a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Renewed {
-    /// The time to live in seconds.
     pub ttl_s: i64,
-    /// The log has a shorter remaining time. So before the renewal is acknowledged, a remaining time of 0, which
-    /// means the whole time to live, must be logged.
+    /// The log holds a shorter remaining TTL. The caller must log a remaining TTL of 0, meaning the
+    /// full TTL, before it acknowledges the renewal.
     pub must_log: bool,
 }
 
@@ -25,21 +25,21 @@ pub struct Renewed {
 struct Lease {
     ttl_s: i64,
     deadline_ms: u64,
-    /// The remaining time that it gets after a restart: the last one that is durable in the log.
+    /// The last durably logged remaining TTL, which the lease would get after a restart.
     logged_s: i64,
-    /// A remaining time that is being logged.
+    /// A remaining TTL whose log record is not durable yet.
     logging_s: Option<i64>,
-    /// [`Clock::expired`] has returned it.
+    /// Set once [`Clock::expired`] has returned the lease.
     is_ending: bool,
 }
 
 impl Lease {
-    /// Seconds left, rounded up: a lease may live longer than granted, never shorter.
+    /// Seconds left, rounded up: a lease may outlive its TTL but must never expire early.
     fn left_s(&self, now_ms: u64) -> i64 {
         self.deadline_ms.saturating_sub(now_ms).div_ceil(1000) as i64
     }
 
-    /// When the remaining time must be logged again; `None` if the lease ends before that.
+    /// When the remaining TTL must next be logged, or `None` if the lease expires first.
     fn log_due_ms(&self) -> Option<u64> {
         let known_s = self.logging_s.unwrap_or(self.logged_s);
         let left_s = known_s - LOST_MIN_S.max(self.ttl_s / LOST_PART);
@@ -52,14 +52,14 @@ impl Lease {
 #[derive(Debug, Default)]
 pub struct Clock {
     leases: BTreeMap<LeaseId, Lease>,
-    /// Deadlines of leases that are not ending.
+    /// Deadlines of the leases that [`Clock::expired`] has not returned yet.
     deadlines: BTreeSet<(u64, LeaseId)>,
-    /// When to log the remaining time of each lease.
+    /// When each lease's remaining TTL must next be logged.
     log_due: BTreeSet<(u64, LeaseId)>,
 }
 
 impl Clock {
-    /// Adds a lease with `left_s` seconds left; 0 means its whole time to live.
+    /// Adds a lease with `left_s` seconds left; 0 means the full TTL.
     pub fn grant(&mut self, id: LeaseId, ttl_s: i64, left_s: i64, now_ms: u64) {
         self.revoke(id);
         let logged_s = if left_s > 0 { left_s } else { ttl_s };
@@ -68,7 +68,7 @@ impl Clock {
         self.insert(id, lease);
     }
 
-    /// Gives a lease its whole time to live again. `None` if there is no such lease, or if it has expired, even
+    /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even
     /// if its keys still exist.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewed> {
         let mut lease = *self.leases.get(&id)?;
@@ -82,26 +82,25 @@ impl Clock {
         Some(Renewed { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
     }
 
-    /// The time to live and the remaining time in seconds, the latter rounded down.
+    /// Returns the granted TTL and the remaining TTL (rounded down), in seconds.
     #[must_use]
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
         let lease = self.leases.get(&id)?;
         Some((lease.ttl_s, (lease.deadline_ms.saturating_sub(now_ms) / 1000) as i64))
     }
 
-    /// All leases in the order in which they end.
+    /// All leases in expiry order.
     pub fn by_end(&self) -> impl Iterator<Item = LeaseId> + '_ {
         let ending = self.leases.iter().filter(|(_, lease)| lease.is_ending).map(|(id, _)| *id);
         ending.chain(self.deadlines.iter().map(|(_, id)| *id))
     }
 
-    /// Removes a lease, if it exists.
     pub fn revoke(&mut self, id: LeaseId) {
         self.remove(id);
     }
 
-    /// Returns at most `max` leases that have expired, the earliest deadline first. A lease is returned only
-    /// once, unless [`Clock::retry`] is called for it.
+    /// Returns up to `max` expired leases, earliest deadline first. Each lease is returned only
+    /// once, unless it is passed to [`Clock::retry`].
     pub fn expired(&mut self, now_ms: u64, max: usize) -> Vec<LeaseId> {
         let due = self.deadlines.iter().take_while(|(deadline_ms, _)| *deadline_ms <= now_ms);
         let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
@@ -113,7 +112,7 @@ impl Clock {
         due
     }
 
-    /// Must be called if an expired lease could not be ended: [`Clock::expired`] will return it again.
+    /// Makes [`Clock::expired`] return a lease again. Must be called if revoking it failed.
     pub fn retry(&mut self, id: LeaseId) {
         if let Some(mut lease) = self.remove(id) {
             lease.is_ending = false;
@@ -121,16 +120,17 @@ impl Clock {
         }
     }
 
-    /// Returns at most `max` leases whose remaining time must be logged again, with that time in seconds. The
-    /// caller logs them at once, and calls [`Clock::logged`] when the record is durable.
+    /// Returns up to `max` leases whose remaining TTL is due to be logged, with that TTL in
+    /// seconds. The caller must log them immediately and call [`Clock::logged`] once the record is
+    /// durable.
     pub fn take_times_to_log(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, i64)> {
         let due = self.log_due.iter().take_while(|(due_ms, _)| *due_ms <= now_ms);
         let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
         due.into_iter().filter_map(|id| self.log_now(id, now_ms)).collect()
     }
 
-    /// As [`Clock::take_times_to_log`], for all leases whose remaining time has changed. For the last record before a
-    /// clean stop.
+    /// Like [`Clock::take_times_to_log`], but for every lease whose remaining TTL has changed. Used
+    /// for the last record before a clean shutdown.
     pub fn all_remaining(&mut self, now_ms: u64) -> Vec<(LeaseId, i64)> {
         let known = |lease: &Lease| lease.logging_s.unwrap_or(lease.logged_s);
         let differs = |lease: &Lease| lease.left_s(now_ms) != known(lease);
@@ -141,7 +141,7 @@ impl Clock {
 
     fn log_now(&mut self, id: LeaseId, now_ms: u64) -> Option<(LeaseId, i64)> {
         let mut lease = self.remove(id)?;
-        // 0 would mean the whole time to live.
+        // 0 would mean the full TTL.
         let left_s = lease.left_s(now_ms).max(1);
         // From now on a renewal must be logged, even if this record is not durable yet.
         lease.logging_s = Some(left_s);
@@ -149,8 +149,8 @@ impl Clock {
         Some((id, left_s))
     }
 
-    /// Notes that these remaining times are durable, in the order in which they were logged; 0 means the whole
-    /// time to live.
+    /// Records that these remaining TTLs are durable; 0 means the full TTL. Must be called in log
+    /// order.
     pub fn logged(&mut self, remaining: &[(LeaseId, i64)]) {
         for &(id, left_s) in remaining {
             let Some(mut lease) = self.remove(id) else { continue };

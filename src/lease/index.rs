@@ -1,4 +1,4 @@
-//! Which keys of one shard are attached to which lease.
+//! A shard's index of the keys attached to each lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -9,10 +9,10 @@ use crate::keys::{KeyRange, LeaseId};
 /// A key and its lease.
 pub type Binding = (Arc<[u8]>, LeaseId);
 
-/// The keys of one shard that are attached to leases.
+/// A two-way map between leases and a shard's keys.
 ///
-/// The lease of a key is stored, too: to find it in the [store](crate::mvcc::Store), a write might have to read
-/// from the disk. Both maps share the bytes of the keys.
+/// The key-to-lease map exists because looking the lease up in the [store](crate::mvcc::Store)
+/// could make a write read from disk. Both maps share the key bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachedKeys {
     keys: BTreeMap<LeaseId, BTreeSet<Arc<[u8]>>>,
@@ -20,7 +20,7 @@ pub struct AttachedKeys {
 }
 
 impl AttachedKeys {
-    /// Attaches `key` to `lease`, or to no lease, and detaches it from its previous lease. O(log keys).
+    /// Detaches `key` from its previous lease and attaches it to `lease`, if any. O(log keys).
     pub fn bind(&mut self, key: &[u8], lease: LeaseId) {
         let before = self.lease(key);
         if before == lease {
@@ -37,24 +37,22 @@ impl AttachedKeys {
         }
     }
 
-    /// Whether no key has a lease.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 
-    /// The lease of `key`.
     #[must_use]
     pub fn lease(&self, key: &[u8]) -> LeaseId {
         self.leases.get(key).copied().unwrap_or(LeaseId::NONE)
     }
 
-    /// The keys of a lease, in key order.
+    /// The keys attached to `lease`, in key order.
     pub fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &[u8]> + '_ {
         self.keys.get(&lease).into_iter().flatten().map(AsRef::as_ref)
     }
 
-    /// Whether a key of `range` is attached to `lease`, or with `None` to any lease. O(log keys).
+    /// Whether any key in `range` is attached to `lease` (to any lease if `None`). O(log keys).
     #[must_use]
     pub fn holds(&self, lease: Option<LeaseId>, range: &KeyRange) -> bool {
         if range.is_empty() {
@@ -70,14 +68,13 @@ impl AttachedKeys {
         }
     }
 
-    /// Removes the first keys of `range`, at most `most`, and returns them with their leases. Also returns
-    /// whether these were all.
-    pub fn take(&mut self, range: &KeyRange, most: usize) -> (Vec<Binding>, bool) {
+    /// Removes and returns the first `max` bindings in `range`. The flag is true if none remain.
+    pub fn take(&mut self, range: &KeyRange, max: usize) -> (Vec<Binding>, bool) {
         if range.is_empty() {
             return (Vec::new(), true);
         }
         let mut inside = self.leases.range::<[u8], _>(bounds(range));
-        let taken = inside.by_ref().take(most).map(|(key, lease)| (key.clone(), *lease));
+        let taken = inside.by_ref().take(max).map(|(key, lease)| (key.clone(), *lease));
         let taken: Vec<_> = taken.collect();
         let all = inside.next().is_none();
         for (key, _) in &taken {
@@ -106,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_a_range_are_found_without_a_walk() {
+    fn attached_keys_are_found_by_range() {
         let mut index = AttachedKeys::default();
         index.bind(b"b", LeaseId(1));
         index.bind(b"d", LeaseId(2));
@@ -119,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_in_order_and_leave_no_trace() {
+    fn keys_are_sorted_and_detaching_leaves_no_entries() {
         let (one, two) = (LeaseId(1), LeaseId(-2));
         let mut index = AttachedKeys::default();
         ["b", "a", "c", "a"].iter().for_each(|key| index.bind(key.as_bytes(), one));
@@ -135,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_of_a_range_leave_in_steps() {
+    fn bindings_in_a_range_are_removed_in_batches() {
         let mut index = AttachedKeys::default();
         for (n, key) in ["a", "b", "c", "d", "e"].iter().enumerate() {
             index.bind(key.as_bytes(), LeaseId(1 + n as i64 % 2));

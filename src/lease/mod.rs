@@ -1,6 +1,11 @@
-//! Leases. [`AttachedKeys`] has the keys of each lease, in every shard. [`Table`] has all leases, on every
-//! core. [`Clock`] has their deadlines, on the coordinator. The callers pass the current
-//! time, and log what has changed. `engine::control::lease_end` ends leases and deletes their keys.
+//! Lease state.
+//!
+//! - [`AttachedKeys`], one per shard, indexes the keys attached to each lease.
+//! - [`Table`], one per core, holds all leases.
+//! - [`Clock`], on the coordinator, tracks their deadlines.
+//!
+//! Callers supply the current time and log the changes. `engine::control::lease_end` revokes leases
+//! and deletes their keys.
 
 mod clock;
 mod index;

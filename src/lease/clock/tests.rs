@@ -1,4 +1,4 @@
-//! Leases over time, alone and against a model with a log that may lose its tail.
+//! Tests of lease deadlines, including a model test in which the log can lose its tail.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,18 +9,18 @@ const A: LeaseId = LeaseId(10);
 const B: LeaseId = LeaseId(-20);
 
 #[test]
-fn a_lease_expires_once_until_it_is_revoked_or_tried_again() {
+fn an_expired_lease_is_reported_once_unless_retried() {
     let mut clock = Clock::default();
     clock.grant(A, 10, 0, 1_000);
     clock.grant(B, 5, 0, 1_000);
     assert_eq!(clock.expired(5_999, 9), []);
     assert!(clock.by_end().eq([B, A]));
     assert_eq!(clock.time_to_live(B, 5_999), Some((5, 0)));
-    assert_eq!(clock.expired(20_000, 1), [B], "the longest overdue first");
-    assert!(clock.by_end().eq([B, A]), "also while their ends are under way");
+    assert_eq!(clock.expired(20_000, 1), [B], "earliest deadline first");
+    assert!(clock.by_end().eq([B, A]), "includes leases being revoked");
     assert_eq!(clock.expired(20_000, 9), [A]);
     assert_eq!(clock.expired(20_000, 9), []);
-    assert_eq!(clock.renew(A, 20_000), None, "its end is under way");
+    assert_eq!(clock.renew(A, 20_000), None, "it is being revoked");
     clock.retry(A);
     clock.retry(LeaseId(77));
     assert_eq!(clock.expired(20_000, 9), [A]);
@@ -32,25 +32,25 @@ fn a_lease_expires_once_until_it_is_revoked_or_tried_again() {
 }
 
 #[test]
-fn a_renewal_comes_too_late_when_the_time_is_over() {
+fn renewal_fails_after_the_deadline() {
     let mut clock = Clock::default();
     clock.grant(A, 10, 0, 0);
     assert_eq!(clock.renew(A, 9_999), Some(Renewed { ttl_s: 10, must_log: false }));
-    assert_eq!(clock.renew(A, 19_999), None, "though nobody has ended it yet");
+    assert_eq!(clock.renew(A, 19_999), None, "expired, though not revoked yet");
     assert_eq!(clock.renew(B, 0), None);
     assert_eq!(clock.expired(19_999, 9), [A]);
 }
 
 #[test]
-fn time_lost_is_logged_and_a_renewal_after_that_too() {
+fn a_renewal_must_be_logged_once_a_shorter_ttl_was_logged() {
     let mut clock = Clock::default();
     clock.grant(A, 100, 0, 0);
     clock.grant(B, 5, 0, 0);
-    assert_eq!(clock.take_times_to_log(9_999, 9), [], "a tenth is not lost yet");
-    assert_eq!(clock.take_times_to_log(10_000, 9), [(A, 90)], "B ends before it is worth a record");
+    assert_eq!(clock.take_times_to_log(9_999, 9), [], "less than a tenth has elapsed");
+    assert_eq!(clock.take_times_to_log(10_000, 9), [(A, 90)], "B is too short-lived to be logged");
     assert_eq!(clock.take_times_to_log(10_000, 9), []);
     let must_log = Some(Renewed { ttl_s: 100, must_log: true });
-    assert_eq!(clock.renew(A, 10_001), must_log, "what is about to be logged counts");
+    assert_eq!(clock.renew(A, 10_001), must_log, "an in-flight record counts too");
     clock.logged(&[(A, 90)]);
     assert_eq!(clock.renew(A, 10_002), must_log);
     clock.logged(&[(A, 0)]);
@@ -61,7 +61,7 @@ fn time_lost_is_logged_and_a_renewal_after_that_too() {
 }
 
 #[test]
-fn a_clean_stop_logs_the_remaining_times() {
+fn a_clean_shutdown_logs_the_remaining_ttls() {
     let mut clock = Clock::default();
     clock.grant(A, 100, 40, 0);
     clock.grant(B, 60, 0, 0);
@@ -69,15 +69,14 @@ fn a_clean_stop_logs_the_remaining_times() {
     assert_eq!(clock.all_remaining(3_100), [(B, 57), (A, 37)]);
     assert_eq!(clock.all_remaining(3_100), [], "they are logged already");
     clock.grant(A, 9_000_000_000, 0, u64::MAX - 5);
-    assert_eq!(clock.expired(u64::MAX - 1, 9), [B], "the end of time is far enough");
+    assert_eq!(clock.expired(u64::MAX - 1, 9), [B], "A's deadline saturates");
 }
 
-/// A lease in the model.
 #[derive(Clone, Copy)]
 struct Known {
     ttl_s: i64,
     deadline_ms: u64,
-    /// The time that it would have left after a crash now.
+    /// The remaining TTL that the lease would get after a crash.
     durable_s: i64,
     ending: bool,
 }
@@ -85,11 +84,11 @@ struct Known {
 #[test]
 fn a_crash_never_shortens_what_was_acknowledged() {
     for seed in 0..30_u64 {
-        random_life(seed);
+        run_random_history(seed);
     }
 }
 
-fn random_life(seed: u64) {
+fn run_random_history(seed: u64) {
     let mut random = Random::new(seed);
     let mut next = |below| random.below(below);
     let mut clock = Clock::default();
@@ -121,12 +120,13 @@ fn random_life(seed: u64) {
                     continue;
                 };
                 known.deadline_ms = now_ms + known.ttl_s as u64 * 1000;
-                let Renewed { ttl_s, must_log } = renewed.expect("it lives");
+                let Renewed { ttl_s, must_log } = renewed.expect("the lease is alive");
                 assert_eq!(ttl_s, known.ttl_s);
                 if must_log {
                     log.push_back((id, 0));
                 } else {
-                    // Acknowledged at once, so the lease must have its whole time after a crash, now or later.
+                    // Acknowledged without logging, so the lease must get its full TTL after any
+                    // crash.
                     assert_eq!(known.durable_s, known.ttl_s);
                     assert!(log.iter().all(|(other, left_s)| *other != id || *left_s == 0));
                 }
@@ -142,10 +142,10 @@ fn random_life(seed: u64) {
                 let due: Vec<LeaseId> = due.into_iter().take(max).map(|(_, id)| id).collect();
                 assert_eq!(clock.expired(now_ms, max), due);
                 for id in due {
-                    model.get_mut(&id).expect("just seen").ending = true;
+                    model.get_mut(&id).expect("in the model").ending = true;
                     if next(2) == 0 {
                         clock.retry(id);
-                        model.get_mut(&id).expect("just seen").ending = false;
+                        model.get_mut(&id).expect("in the model").ending = false;
                     }
                 }
             }
@@ -180,10 +180,13 @@ fn random_life(seed: u64) {
             if log.iter().any(|(other, _)| other == id) {
                 continue;
             }
-            // If all records are durable, a lease gets little extra time by a crash.
+            // With all records durable, a crash extends a lease only slightly.
             let lost_s = known.durable_s - left_s;
             let spare_s = LOST_MIN_S.max(known.ttl_s / LOST_PART) + 1;
-            assert!(known.ending || lost_s <= spare_s || left_s < spare_s, "{lost_s} s given back");
+            assert!(
+                known.ending || lost_s <= spare_s || left_s < spare_s,
+                "{lost_s} s gained by a crash"
+            );
         }
     }
 }
