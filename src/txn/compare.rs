@@ -1,4 +1,5 @@
-//! Evaluates compares. Their rows can come from one shard, from several shards in turn, or in slices.
+//! Evaluates compares incrementally, so that their rows can come from one shard, from several in
+//! sequence, or in slices.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -9,10 +10,9 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use super::Plan;
 use crate::mvcc::VersionRef;
 
-/// What the rows that were seen so far say about one compare.
+/// A compare's result over the rows seen so far.
 #[derive(Clone, Copy, Default, Debug)]
 pub enum Verdict {
-    /// No row was seen.
     #[default]
     NoRows,
     /// All rows satisfy the compare.
@@ -22,15 +22,15 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Adds a row of the compared range. Returns whether more rows can change the result.
+    /// Adds a row from the compared range. Returns whether further rows can change the result.
     pub fn add(&mut self, compare: &pb::Compare, row: &VersionRef<'_>) -> bool {
         let holds = !matches!(self, Verdict::Fails) && row_holds(compare, Some(row));
         *self = if holds { Verdict::Holds } else { Verdict::Fails };
         holds
     }
 
-    /// The result after all rows. A range without keys is compared like one missing key: its numbers are 0, and
-    /// every comparison of its value is false.
+    /// The final result. An empty range is treated as one missing key, whose integer fields are 0
+    /// and whose value fails every comparison.
     #[must_use]
     pub fn holds(self, compare: &pb::Compare) -> bool {
         match self {
@@ -41,17 +41,17 @@ impl Verdict {
     }
 }
 
-/// The verdicts for the compares of a transaction whose rows are not all in one place.
+/// The verdicts of a transaction whose rows are spread over several shards or slices.
 #[derive(Clone, Default, Debug)]
 pub struct Verdicts(HashMap<pb::Compare, Verdict>);
 
 impl Verdicts {
-    /// The verdict for a compare, to add rows to it.
+    /// Returns a compare's verdict, creating it if needed.
     pub fn of(&mut self, compare: &pb::Compare) -> &mut Verdict {
         self.0.entry(compare.clone()).or_default()
     }
 
-    /// Chooses the branches. The compares of a transaction after the first one that fails need no verdict.
+    /// Chooses the branches. Compares after a transaction's first failing one need no verdict.
     #[must_use]
     pub fn choose(&self, txn: &pb::TxnRequest) -> Plan {
         let verdict = |compare: &pb::Compare| self.0.get(compare).copied().unwrap_or_default();
@@ -59,18 +59,18 @@ impl Verdicts {
     }
 }
 
-/// Whether a key, or a missing key (`None`), satisfies a comparison. As in etcd, an unknown target is equal to
-/// every value, and an unknown result is always satisfied.
+/// Whether a key (`None` if missing) satisfies a compare. As in etcd, an unknown target compares
+/// equal to everything, and an unknown operator is always satisfied.
 fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
     let union = compare.target_union.as_ref();
-    let number = |mine: fn(&VersionRef<'_>) -> i64, theirs: Option<i64>| {
-        row.map_or(0, mine).cmp(&theirs.unwrap_or(0))
+    let number = |field: fn(&VersionRef<'_>) -> i64, theirs: Option<i64>| {
+        row.map_or(0, field).cmp(&theirs.unwrap_or(0))
     };
     let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Value) => match (row, union) {
             (None, _) => return false,
             (Some(row), Some(TargetUnion::Value(value))) => row.value.cmp(value.as_ref()),
-            // If the request has no value, it is empty, as a missing number is 0.
+            // A missing operand is the empty value, just as a missing integer is 0.
             (Some(row), _) => row.value.cmp(&[]),
         },
         Ok(CompareTarget::Version) => number(

@@ -1,22 +1,23 @@
-//! How many bytes of the quota a request uses: etcd's estimate, not the real size here. Also about how much
-//! memory its answer needs.
+//! Request cost estimates: quota usage, computed with etcd's formula rather than from actual sizes,
+//! and the memory needed for requests and responses.
 
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-/// Cost of a key, besides the bytes of key and value.
+/// Quota overhead per key, excluding key and value bytes.
 const KEY_BYTES: u64 = 256;
 
-/// Cost of a lease.
+/// Quota cost of a lease.
 pub const LEASE_BYTES: u64 = 64;
 
-/// Cost of a put in bytes.
+/// Quota cost of a put, in bytes.
 #[must_use]
 pub fn put(put: &pb::PutRequest) -> u64 {
     KEY_BYTES + put.key.len() as u64 + put.value.len() as u64
 }
 
-/// Cost of a transaction in bytes: that of all puts, also nested ones, of its more expensive branch.
+/// Quota cost of a transaction, in bytes: the sum of all puts, nested ones included, on its more
+/// expensive branch.
 #[must_use]
 pub fn txn(txn: &pb::TxnRequest) -> u64 {
     branch(&txn.success).max(branch(&txn.failure))
@@ -31,43 +32,43 @@ fn branch(ops: &[pb::RequestOp]) -> u64 {
     ops.iter().map(cost).sum()
 }
 
-/// Memory for one row, of which only the key is known: few values are longer.
+/// Assumed size of a row whose value is unknown. Few values are larger.
 const UNKNOWN_ROW_BYTES: usize = 256 << 10;
 
-/// Memory for the rows of a range inside a transaction.
+/// Assumed size of a range's rows inside a transaction.
 const RANGE_BYTES: usize = 4 << 20;
 
-/// Requests up to this length need no memory of their own while they are written: only their number is limited.
+/// Writes up to this size reserve no memory. Only their number is limited.
 const SHORT_BYTES: usize = 1 << 10;
 
-/// A longer request reserves so many times its length. It is in memory about four times until it is written: as it was
-/// received, as a record, in the log entry, and in the messages to other members. And all later writes wait for it, so a
-/// connection with very long ones may only have two or three at a time.
+/// A larger write reserves this multiple of its size. It is in memory about four times: as
+/// received, as a record, in the log entry, and in peer messages. It also delays all later writes,
+/// so a connection may have only two or three very large ones in flight.
 const WEIGHT: usize = 8;
 
-/// No request reserves more than this by its weight.
+/// Cap on the weighted reservation.
 const WEIGHTED_BYTES_MAX: usize = 16 << 20;
 
-/// A request that is itself larger reserves its length, up to this. That is more than half of the memory of a core, which
-/// therefore writes such requests one at a time, and leaves enough for all smaller ones.
+/// A request above the weighted cap reserves its own size, up to this. That is more than half of a
+/// core's budget, so such requests are written one at a time and still leave room for smaller ones.
 const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
-/// About how much memory a write with a request of this length needs until it is answered.
+/// The memory to reserve for a write request of this size until its response is sent.
 #[must_use]
 pub fn written(request_bytes: usize) -> usize {
     match request_bytes {
         ..=SHORT_BYTES => 0,
-        long => (WEIGHT * long).min(WEIGHTED_BYTES_MAX).max(long).min(WRITTEN_BYTES_MAX),
+        large => (WEIGHT * large).min(WEIGHTED_BYTES_MAX).max(large).min(WRITTEN_BYTES_MAX),
     }
 }
 
-/// About how much memory the answer to a put needs.
+/// Estimated memory for a put's response.
 #[must_use]
 pub fn put_answer(put: &pb::PutRequest) -> usize {
     if put.prev_kv { UNKNOWN_ROW_BYTES } else { 0 }
 }
 
-/// About how much memory the answer to a deletion needs.
+/// Estimated memory for a delete's response.
 #[must_use]
 pub fn delete_answer(delete: &pb::DeleteRangeRequest) -> usize {
     match delete.prev_kv {
@@ -77,7 +78,7 @@ pub fn delete_answer(delete: &pb::DeleteRangeRequest) -> usize {
     }
 }
 
-/// About how much memory the answer to a transaction needs: that of the branch with the longer answer.
+/// Estimated memory for a transaction's response, assuming the branch with the larger one.
 #[must_use]
 pub fn txn_answer(txn: &pb::TxnRequest) -> usize {
     let answer = |op: &pb::RequestOp| match &op.request {
@@ -93,17 +94,19 @@ pub fn txn_answer(txn: &pb::TxnRequest) -> usize {
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-/// Whether a transaction can only read, so that it is not logged. A nested transaction counts as a write, as in
-/// etcd.
+/// Whether a transaction is read-only, and so is not logged. As in etcd, a nested transaction
+/// counts as a write.
 #[must_use]
 pub fn only_reads(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Whether each member may answer a transaction with the data that it has: if the client has asked for that in all its
-/// operations. Without operations it cannot have asked. Clients check so whether they still own a lock, and etcd tells
-/// them what was true some time ago.
+/// Whether any member may serve a transaction from its local data. That requires at least one
+/// operation, and all operations must be serializable ranges.
+///
+/// etcd also serves a transaction without operations locally. Clients use those to check that they
+/// still hold a lock, and can get a stale result.
 #[must_use]
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
@@ -127,18 +130,18 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_costs_its_dearer_branch() {
+    fn a_transaction_costs_its_more_expensive_branch() {
         let nested = pb::TxnRequest { success: vec![put_op("ab", "cd")], ..Default::default() };
         let txn_of = |success, failure| pb::TxnRequest { success, failure, ..Default::default() };
         let delete = op(Request::RequestDeleteRange(pb::DeleteRangeRequest::default()));
         let range = op(Request::RequestRange(pb::RangeRequest::default()));
         assert_eq!(txn(&txn_of(vec![delete, range], Vec::new())), 0);
-        let dear = vec![put_op("a", "1"), op(Request::RequestTxn(nested))];
-        assert_eq!(txn(&txn_of(vec![put_op("a", "1")], dear)), 258 + 260);
+        let expensive = vec![put_op("a", "1"), op(Request::RequestTxn(nested))];
+        assert_eq!(txn(&txn_of(vec![put_op("a", "1")], expensive)), 258 + 260);
     }
 
     #[test]
-    fn an_empty_transaction_only_reads_and_a_nested_one_does_not() {
+    fn an_empty_transaction_is_read_only_but_a_nested_one_is_not() {
         assert!(only_reads(&pb::TxnRequest::default()));
         assert!(!is_serializable(&pb::TxnRequest::default()), "it may have compares");
         let nested = op(Request::RequestTxn(pb::TxnRequest::default()));

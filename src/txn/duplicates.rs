@@ -1,4 +1,4 @@
-//! Finds transactions that could write a key twice, which etcd refuses.
+//! Detects transactions that could write a key twice, which etcd rejects.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +8,16 @@ use pb::request_op::Request;
 use crate::keys::KeyRange;
 use crate::keys::set::KeySet;
 
-/// Whether two operations of one branch could write the same key: two puts, or a put inside a deleted range.
-/// As in etcd, a `range_end` of "\0" contains no key here, and both branches of a nested transaction may write
-/// the same key.
+/// Whether two operations on one branch could write the same key: two puts, or a put inside a
+/// deleted range. As in etcd, a range whose `range_end` is "\0" counts as empty here, and both
+/// branches of a nested transaction may write the same key.
 #[must_use]
 pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
     writes_of(&txn.success).is_none() || writes_of(&txn.failure).is_none()
 }
 
-/// The keys that a branch writes. With nested transactions, a request can have some hundred thousand operations,
-/// so they are not compared one by one with each other.
+/// The keys that a branch writes. Nesting allows hundreds of thousands of operations per request,
+/// too many to compare pairwise.
 #[derive(Default)]
 struct BranchWrites<'a> {
     puts: BTreeSet<&'a [u8]>,
@@ -25,7 +25,7 @@ struct BranchWrites<'a> {
 }
 
 impl<'a> BranchWrites<'a> {
-    /// Adds puts of different keys. Returns false if one of these keys was written before.
+    /// Adds puts of distinct keys. Returns false if any of them was already written.
     fn put(&mut self, mut keys: BTreeSet<&'a [u8]>) -> bool {
         if keys.iter().any(|key| self.deletes.contains(key)) {
             return false;
@@ -50,7 +50,7 @@ fn writes_of(ops: &[pb::RequestOp]) -> Option<BranchWrites<'_>> {
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
             let (mut then, mut other) = (writes_of(&nested.success)?, writes_of(&nested.failure)?);
-            // Both may write a key, since only one of them runs.
+            // Both branches may write the same key, since only one runs.
             then.puts.append(&mut other.puts);
             if !all.put(then.puts) {
                 return None;

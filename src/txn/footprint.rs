@@ -1,4 +1,4 @@
-//! What a transaction may need, before it is known which branches run.
+//! A transaction's footprint: everything it may touch, whichever branches run.
 
 use std::cell::LazyCell;
 
@@ -10,22 +10,23 @@ use super::reads::within;
 use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::mvcc::Store;
 
-/// The key ranges and leases that a transaction may need, with all compares and on all branches. To run it,
-/// one shard must own them all, or they must be latched. Ranges without keys are left out: any shard can read them.
+/// The key ranges and leases used by all compares and branches. To run the transaction, either one
+/// shard must own them all or they must be latched. Empty ranges are omitted, since any shard can
+/// read them.
 #[derive(Default, Debug, Clone)]
 pub struct Footprint {
-    /// Ranges whose newest versions are read or written.
+    /// Ranges whose latest versions are read or written.
     pub ranges: Vec<KeyRange>,
     /// Ranges that are only read at an old revision.
     pub past: Vec<(KeyRange, Revision)>,
-    /// Indexes of the `ranges` that are deleted. Their keys are visited once, whatever the number of deletions.
+    /// Indexes of the `ranges` that are deletions. Their keys are visited once, however many
+    /// deletions overlap.
     deleted: Vec<usize>,
-    /// Leases that puts name.
+    /// Leases referenced by puts.
     pub leases: Vec<LeaseId>,
 }
 
 impl Footprint {
-    /// The footprint of `txn`.
     #[must_use]
     pub fn of(txn: &pb::TxnRequest) -> Footprint {
         let mut footprint = Footprint::default();
@@ -33,10 +34,12 @@ impl Footprint {
         footprint
     }
 
-    /// The number of keys that these ranges have together in `owned`, minus the number of keys in `owned`, which are
-    /// ascending ranges of a shard that do not overlap. Single keys and deletions do not count.
+    /// A lower bound on redundant reads: the keys that the ranges read within `owned`, minus the
+    /// number of keys in `owned`. Single keys and deletions are not counted. `owned` must be sorted
+    /// and disjoint.
     ///
-    /// O(log n) for each range, but O(n) for one at an old revision. Stops counting above [`REPEATED_KEYS_MAX`].
+    /// O(log n) per range, but O(n) for a range at an old revision. Stops counting above
+    /// [`REPEATED_KEYS_MAX`].
     #[must_use]
     pub fn repeated_keys(&self, store: &Store, owned: &[KeyRange]) -> usize {
         let past = self.past.iter().map(|(range, at)| (range, Some(*at)));

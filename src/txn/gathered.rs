@@ -1,5 +1,7 @@
-//! The rows for a transaction over several shards, which were [read](super::reads) under latches. They are a
-//! [`State`] like a single shard, so the same code runs on them. The writes are kept, to be logged and installed.
+//! The rows that a multi-shard transaction has [read](super::reads) under latches.
+//!
+//! They implement [`State`], so the same evaluation code runs on them as on a single shard. Writes
+//! are buffered, to be logged and applied later.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,33 +13,32 @@ use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::mvcc::VersionRef;
 use crate::redo::{Change, Chunk, Chunks, Write};
 
-/// A key's version, owned.
+/// An owned copy of a key's version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OwnedRow {
-    /// Its value; empty if the transaction does not need it.
+    /// Empty if the transaction does not need the value.
     pub value: Bytes,
     /// Revision at which the key was created.
     pub create: Revision,
-    /// Revision of this version.
+    /// The mod revision.
     pub modified: Revision,
-    /// Number of puts since the key was created, this one included.
+    /// Number of puts since the key was created, including this one.
     pub version: i64,
-    /// The lease of the key, or none.
     pub lease: LeaseId,
 }
 
 /// What a transaction has read from its shards.
 #[derive(Clone, Debug, Default)]
 pub struct Gathered {
-    /// The newest live rows.
+    /// The latest live rows.
     pub newest: BTreeMap<Bytes, OwnedRow>,
     /// The live rows at old revisions, by revision.
     pub past: BTreeMap<Revision, BTreeMap<Bytes, OwnedRow>>,
-    /// For each range operation, in the order of execution: how many of its keys are neither among these rows nor written
-    /// by an earlier operation. The transaction only counts them.
+    /// For each range operation, in execution order: how many of its keys are only counted, because
+    /// they are neither among these rows nor written by an earlier operation.
     pub omitted: VecDeque<i64>,
-    /// The keys of `listed_ranges` as tombstones, by the first key of each chunk. A chunk belongs to one deletion, and no
-    /// earlier operation writes a key within it.
+    /// Tombstones for the keys in `listed_ranges`, indexed by each chunk's first key. A chunk
+    /// belongs to one deletion, and no earlier operation writes a key within it.
     pub listed: BTreeMap<Vec<u8>, Chunk>,
     /// Ranges that are deleted without reading their rows.
     pub listed_ranges: KeySet,
@@ -45,25 +46,26 @@ pub struct Gathered {
     pub leases: BTreeSet<LeaseId>,
     /// The revision of the last compaction.
     pub compacted: Revision,
-    /// The newest revision that a client can know.
+    /// The latest revision that a client can have seen.
     pub current: Revision,
-    /// The highest revision that is installed in these shards: the gate of the answer.
+    /// The highest revision applied in these shards, which is the response's gate.
     pub highest: Revision,
-    /// The writes of the transaction, by sub-revision.
+    /// The transaction's writes, in sub-revision order.
     pub writes: Chunks,
     /// The keys that it has put.
     pub put_keys: BTreeSet<Bytes>,
 }
 
 impl Gathered {
-    /// Adds the rows of a range. Some can be there already, with or without their values.
+    /// Adds a range's rows. Some may already be present, with or without values.
     pub(super) fn add(&mut self, at: Option<Revision>, added: Vec<(Bytes, OwnedRow)>) {
         let rows = match at {
             None => &mut self.newest,
             Some(at) => self.past.entry(at).or_default(),
         };
         if rows.is_empty() {
-            // They are in order, so this is much faster than one after the other.
+            // The rows are sorted, so bulk construction is much faster than inserting them one by
+            // one.
             *rows = added.into_iter().collect();
             return;
         }
@@ -81,7 +83,6 @@ impl Gathered {
         }
     }
 
-    /// The rows of a range.
     pub(super) fn within(
         &self,
         range: &KeyRange,
@@ -90,20 +91,19 @@ impl Gathered {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = Included(&range.start[..]);
         let end = range.end.as_deref().map_or(Unbounded, Excluded);
-        // For an inverted range, which is empty, `BTreeMap::range` would panic.
+        // `BTreeMap::range` panics on an inverted range.
         let rows = self.rows(at).filter(|_| !range.is_empty());
         rows.into_iter().flat_map(move |rows| rows.range::<[u8], _>((start, end)))
     }
 }
 
-/// A row as a version.
 pub(super) fn version<'a>((key, row): (&'a Bytes, &'a OwnedRow)) -> VersionRef<'a> {
     VersionRef {
         key,
         value: &row.value,
         create: row.create,
         modified: row.modified,
-        // Nothing reads it.
+        // Unused.
         sub: 0,
         version: row.version,
         lease: row.lease,
@@ -162,17 +162,17 @@ impl State for Gathered {
         let listed: Vec<_> = listed.take_while(|first| range.contains(first)).cloned().collect();
         let mut listed = listed.into_iter().peekable();
         let mut deleted = 0;
-        // Merges rows and chunks in key order. `None` is above all keys.
+        // Merge rows and chunks in key order. `None` sorts after all keys.
         for key in keys.into_iter().map(Some).chain([None]) {
             let is_before = |first: &Vec<u8>| key.as_ref().is_none_or(|key| first[..] < key[..]);
             while let Some(first) = listed.next_if(is_before) {
-                let chunk = self.listed.remove(&first).expect("just seen");
+                let chunk = self.listed.remove(&first).expect("the chunk was just listed");
                 deleted += chunk.count();
                 self.writes.append(chunk);
             }
             let Some(key) = key else { break };
             self.newest.remove(&key);
-            // Another operation has read the row of a listed key.
+            // Skip a listed key whose row another operation has read: its chunk already deletes it.
             if !self.listed_ranges.contains(&key) || self.put_keys.contains(&key) {
                 deleted += 1;
                 self.writes.push(&Write { key, change: Change::Delete });

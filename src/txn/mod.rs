@@ -1,8 +1,9 @@
-//! Evaluates transactions, with the order of operations and the errors of etcd.
+//! Evaluates transactions with etcd's semantics, including its operation order and errors.
 //!
-//! [`plan`] does everything that can fail, before anything changes: it chooses the branches (all compares,
-//! also nested ones, read the state before the transaction) and checks their operations. [`execute`] cannot
-//! fail. [`State`] is the data: one shard, or rows that were gathered from several.
+//! [`plan`] does everything that can fail before anything is modified. It chooses the branches,
+//! evaluating all compares (nested ones too) against the state before the transaction, and
+//! validates their operations. [`execute`] cannot fail. Both run on a [`State`]: a single shard, or
+//! rows gathered from several.
 
 mod compare;
 pub mod cost;
@@ -30,49 +31,51 @@ use crate::keys::set::KeySet;
 use crate::keys::{KeyRange, LeaseId, Revision};
 use crate::mvcc::VersionRef;
 
-/// Most bytes of keys and values in the answer to a transaction: it is evaluated in one step, and its whole
-/// answer is in memory. The API reads larger ones from the history.
+/// Maximum key and value bytes in a transaction's response, which is built in memory in one step.
+/// The API reads larger responses from the history instead.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// The ranges of a transaction may repeat this many keys; see [`Footprint::repeated_keys`]. A transaction is evaluated
-/// in one step, and to read a million keys takes about half a second. Small in tests.
+/// Limit on redundant reads by a transaction's overlapping ranges; see
+/// [`Footprint::repeated_keys`]. A transaction is evaluated in one step, and reading a million keys
+/// takes about half a second. Small in tests.
 pub const REPEATED_KEYS_MAX: usize =
     if cfg!(any(test, feature = "sim")) { 10_000 } else { 1_000_000 };
 
-/// Most bytes of values that a transaction keeps with `ignore_value`, not counting the largest one: whatever could be
-/// written can be kept. They are not in the request, but they are copied into its record.
+/// Limit on the values that a transaction preserves with `ignore_value`. They are not in the
+/// request, but are copied into its record. The largest one is exempt, so that any value that could
+/// be written can be preserved.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 
-/// Memory for one row of an answer, besides key and value.
+/// Memory overhead per response row, excluding key and value.
 pub const ROW_BYTES: usize = 128;
 
-/// The data that a transaction reads and changes: the newest versions, and the history.
+/// The data that a transaction reads and modifies.
 pub trait State {
-    /// The newest live version of a key.
+    /// The key's latest version, if it is live.
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>>;
-    /// Visits the live keys of a range in order, at revision `at` or the newest, until `visit` returns false.
+    /// Visits the keys in `range` that are live at `at` (`None` means latest), in order, until
+    /// `visit` returns false.
     fn scan<'a>(
         &'a self,
         range: &'a KeyRange,
         at: Option<Revision>,
         visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
     );
-    /// The number of live keys in a range. Called once for each range operation, in the order of execution.
+    /// The number of live keys in `range`. Called once per range operation, in execution order.
     fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64;
-    /// Whether a lease exists.
     fn has_lease(&self, lease: LeaseId) -> bool;
     /// The revision of the last compaction.
     fn compacted(&self) -> Revision;
-    /// The newest revision that a client can know.
+    /// The latest revision that a client can have seen.
     fn current(&self) -> Revision;
     /// Writes a version as the next sub-revision of `at`.
     fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId);
-    /// Writes a tombstone for each live key of a range, in key order, and returns their number. Calls `at` for the
-    /// revision only if there is one.
+    /// Writes a tombstone for each live key in `range`, in key order, and returns how many. Calls
+    /// `at` to get the revision only if there is a key to delete.
     fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize;
 }
 
-/// Why a transaction or a single operation is refused. It has changed nothing.
+/// Why a transaction or single operation is rejected. It has had no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
     /// `ignore_value` or `ignore_lease` on an absent key.
@@ -87,31 +90,31 @@ pub enum Refusal {
     /// A read at a revision that does not exist yet.
     #[error("required revision is a future revision")]
     FutureRevision,
-    /// The answer would be longer than [`ANSWER_BYTES_MAX`].
+    /// The response would exceed [`ANSWER_BYTES_MAX`].
     #[error("response is too large")]
     TooLong,
     /// The transaction reads the same keys too often; see [`REPEATED_KEYS_MAX`].
     #[error("too many operations in txn request")]
     ReadsTooMuch,
-    /// The values that the transaction keeps with `ignore_value` are too large for one record.
+    /// The values preserved with `ignore_value` are too large for one record.
     #[error("request is too large")]
     KeepsTooMuch,
 }
 
-/// Whether the success branch runs, for the transaction and each nested one, in the order of execution.
+/// The branch taken by a transaction and each nested one, in execution order. True means success.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
     path: Vec<bool>,
 }
 
 impl Plan {
-    /// Whether the success branch of the outermost transaction runs.
+    /// Whether the outermost transaction takes its success branch.
     #[must_use]
     pub fn succeeded(&self) -> bool {
         self.path[0]
     }
 
-    /// The operations that run, in the order of execution. Nested transactions count as their operations.
+    /// The operations that run, in execution order, with nested transactions flattened.
     #[must_use]
     pub fn operations<'a>(&self, txn: &'a pb::TxnRequest) -> Vec<&'a Request> {
         let mut operations = Vec::new();
@@ -119,15 +122,13 @@ impl Plan {
             operations.push(operation);
             Ok(())
         })
-        .expect("no operation was refused");
+        .expect("the callback never fails");
         operations
     }
 }
 
-/// Chooses the branches and checks their operations.
-///
-/// # Errors
-/// The [`Refusal`] that etcd gives for the first operation that cannot run.
+/// Chooses the branches and validates their operations. As in etcd, the error is that of the first
+/// invalid operation.
 pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, Refusal> {
     let plan = choose(txn, &|compare| holds(state, compare));
     check(state, txn, &plan)?;
@@ -141,26 +142,22 @@ fn choose(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool) -> Plan {
     Plan { path }
 }
 
-/// Checks the operations of the chosen branches.
-///
-/// # Errors
-/// As [`plan`].
+/// Validates the operations on the chosen branches.
 pub fn check(state: &impl State, txn: &pb::TxnRequest, plan: &Plan) -> Result<(), Refusal> {
     check_operations(state, txn, &plan.path)?;
     check_answer(state, txn, &plan.path)
 }
 
-/// The outcome of an executed transaction.
 #[derive(Debug)]
 pub struct Executed {
-    /// The answer. In the headers of operations before the first write, the revision is 0 until
-    /// [`fill_headers`] sets it.
+    /// Operations before the first write have revision 0 in their headers until [`fill_headers`]
+    /// sets it.
     pub response: pb::TxnResponse,
-    /// The revision of the transaction, if it wrote something.
+    /// The transaction's revision, if it wrote anything.
     pub revision: Option<Revision>,
 }
 
-/// Runs the planned branches. Calls `take` once, before the first write, to get the revision.
+/// Runs the planned branches. Calls `take` once, before the first write, to allocate the revision.
 pub fn execute(
     state: &mut impl State,
     txn: &pb::TxnRequest,
@@ -172,8 +169,8 @@ pub fn execute(
     Executed { response, revision: run.revision }
 }
 
-/// Sets the revision in the headers of operations before the first write to `begin`, the revision before the
-/// transaction, as in etcd.
+/// Sets the header revision of operations before the first write to `begin`, the revision before
+/// the transaction, as etcd does.
 pub fn fill_headers(response: &mut pb::TxnResponse, begin: Revision) {
     for op in &mut response.responses {
         let header = match &mut op.response {
@@ -208,7 +205,6 @@ fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// Whether a compare holds in `state`.
 fn holds(state: &impl State, compare: &pb::Compare) -> bool {
     let range = KeyRange::from_request(&compare.key, &compare.range_end);
     let mut verdict = Verdict::default();
@@ -216,10 +212,8 @@ fn holds(state: &impl State, compare: &pb::Compare) -> bool {
     verdict.holds(compare)
 }
 
-/// Checks whether a put can run on `state`.
-///
-/// # Errors
-/// [`Refusal::KeyNotFound`], [`Refusal::LeaseNotFound`].
+/// Checks that the put's lease exists, and that its key exists if `ignore_value` or `ignore_lease`
+/// is set.
 pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), Refusal> {
     let lease = LeaseId(put.lease);
     if lease.is_some() && !state.has_lease(lease) {
@@ -231,8 +225,8 @@ pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), Refusal
     Ok(())
 }
 
-/// Calls `each` with the operations of the chosen branches, in the order of execution, until it returns an
-/// error. Nested transactions count as their operations.
+/// Calls `each` on the chosen branches' operations in execution order, flattening nested
+/// transactions. Stops at the first error.
 fn for_each_operation<'a>(
     txn: &'a pb::TxnRequest,
     path: &mut std::slice::Iter<'_, bool>,
@@ -249,7 +243,7 @@ fn for_each_operation<'a>(
     Ok(())
 }
 
-/// Checks whether the operations can run, all against the state before the transaction.
+/// Validates all operations against the state before the transaction.
 fn check_operations(
     state: &impl State,
     txn: &pb::TxnRequest,
@@ -267,8 +261,8 @@ fn check_operations(
                     return Err(Refusal::KeepsTooMuch);
                 }
             }
-            // The check for duplicates ignores a range_end of "\0", as in etcd. So a put may follow a delete of
-            // its key, and then there is no value or lease to keep.
+            // As in etcd, the duplicate check ignores a `range_end` of "\0". A put can therefore
+            // follow a delete of its key, which leaves no value or lease to preserve.
             let keeps = put.ignore_value || put.ignore_lease;
             if keeps && deleted.contains(&put.key) { Err(Refusal::KeyNotFound) } else { Ok(()) }
         }
@@ -277,15 +271,12 @@ fn check_operations(
             Ok(())
         }
         Request::RequestRange(range) => check_revision(state, range.revision),
-        Request::RequestTxn(_) => unreachable!("its operations are visited"),
+        Request::RequestTxn(_) => unreachable!("nested transactions are flattened"),
     })
 }
 
-/// Checks whether a transaction can read at `revision`; 0 is the newest one. As in etcd, a negative revision is
-/// below the last compaction here, while in a range request outside of a transaction it means the newest one.
-///
-/// # Errors
-/// [`Refusal::FutureRevision`], [`Refusal::Compacted`].
+/// Checks that a transaction can read at `revision`; 0 means latest. As in etcd, a negative
+/// revision counts as compacted here, although it means latest in a standalone range request.
 pub fn check_revision(state: &impl State, revision: i64) -> Result<(), Refusal> {
     if revision == 0 {
         Ok(())
@@ -298,7 +289,7 @@ pub fn check_revision(state: &impl State, revision: i64) -> Result<(), Refusal> 
     }
 }
 
-/// Checks the size of the answer before it is built.
+/// Checks the response size before the response is built.
 fn check_answer(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), Refusal> {
     let (mut bytes, mut written) = (0, KeySet::default());
     let mut puts = Puts::default();
@@ -345,17 +336,18 @@ fn check_answer(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Resu
     })
 }
 
-/// What a transaction writes, and can read again. A short request could otherwise have a very long answer.
+/// The rows that a transaction writes and can read back. They must count toward the response size,
+/// or a small request could produce a huge response.
 #[derive(Default)]
 struct Puts {
-    /// The keys, with the sizes of their values.
+    /// Value size by key.
     rows: BTreeMap<Bytes, usize>,
-    /// How many of these rows the ranges have read.
+    /// How many of these rows the ranges have read so far.
     read: usize,
 }
 
 impl Puts {
-    /// The most bytes that these rows can have in the answer to a range.
+    /// Upper bound on the bytes that these rows add to a range response.
     fn bytes_in(&mut self, request: &pb::RangeRequest, keys: &KeyRange) -> Result<usize, Refusal> {
         if keys.is_empty() {
             return Ok(0);
@@ -465,25 +457,25 @@ impl<S: State> Run<'_, S> {
     }
 }
 
-/// The keys that a range request reads, and the revision; `None` for the newest one.
+/// The keys that a range request reads, and its revision (`None` for latest).
 fn read_by(request: &pb::RangeRequest) -> (KeyRange, Option<Revision>) {
     let keys = KeyRange::from_request(&request.key, &request.range_end);
     (keys, (request.revision > 0).then_some(Revision(request.revision)))
 }
 
-/// Whether the answer must be sorted or filtered, so that it is not simply the first keys of the range.
+/// Whether the response is sorted or filtered, rather than simply the first keys in the range.
 #[must_use]
 pub fn is_arranged(request: &pb::RangeRequest) -> bool {
     is_sorted(request) || is_filtered(request)
 }
 
-/// Whether the rows are sorted, and not just in the order of their keys.
+/// Whether the request asks for anything other than ascending key order.
 #[must_use]
 pub fn is_sorted(request: &pb::RangeRequest) -> bool {
     request.sort_order() == SortOrder::Descend || request.sort_target() != SortTarget::Key
 }
 
-/// Whether rows are left out because of their revisions.
+/// Whether the request filters rows by revision.
 #[must_use]
 pub fn is_filtered(request: &pb::RangeRequest) -> bool {
     request.min_mod_revision != 0
@@ -492,20 +484,19 @@ pub fn is_filtered(request: &pb::RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// How many keys must be read, in key order, before the answer is sorted and limited.
+/// How many keys must be read, in key order, before sorting and applying the limit.
 ///
-/// With a sort target and no order, etcd sorts only the first keys of the range, so that the limit returns other rows
-/// than the first of the sorted ones.
+/// A sorted request reads the whole range. etcd differs if there is a sort target but no order: it
+/// sorts only the first keys, so its limit does not return the first rows in sort order.
 #[must_use]
 pub fn read_max(request: &pb::RangeRequest) -> usize {
     match usize::try_from(request.limit) {
-        // One more than the limit shows whether there are more.
+        // One extra row determines `more`.
         Ok(limit @ 1..) if !is_arranged(request) => limit.saturating_add(1),
         _ => usize::MAX,
     }
 }
 
-/// Whether a version passes the request's revision filters.
 #[must_use]
 pub fn passes(request: &pb::RangeRequest, create: Revision, modified: Revision) -> bool {
     let within =
@@ -514,8 +505,8 @@ pub fn passes(request: &pb::RangeRequest, create: Revision, modified: Revision) 
         && within(create, request.min_create_revision, request.max_create_revision)
 }
 
-/// Sorts the rows of an answer, applies the limit, and removes the values if only keys are asked for. The rows
-/// must be in key order, and there must be at least [`read_max`] rows, unless the range has fewer.
+/// Sorts the response rows, applies the limit, and strips values for `keys_only`. The rows must be
+/// in key order, and there must be at least [`read_max`] of them unless the range has fewer.
 pub fn arrange(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     let kvs = &mut response.kvs;
     kvs.truncate(read_max(request));

@@ -1,13 +1,14 @@
-//! What a transaction over several shards reads. The shards are asked one after the other, in ascending key order:
+//! The read phase of a multi-shard transaction. It visits the shards in ascending key order, in two
+//! passes:
 //!
 //! ```text
-//! first   each shard evaluates the compares for its keys; without compares, this is left out
-//! then    it is known which branches run, and each shard adds the rows that their operations need
+//! pass 1  each shard evaluates the compares on its keys (skipped if there are none)
+//! pass 2  each shard adds the rows that the chosen branches need
 //! ```
 //!
-//! A shard gets the rows of the shards before it. So it knows how many rows a limit still allows, and only rows are
-//! copied that can be in the answer. Of a deleted range, a shard only lists the keys, a chunk at a time: it is asked again until
-//! it has listed all (R16).
+//! Each shard receives the rows collected so far, so it knows how many more a limit allows and
+//! copies only rows that can end up in the response. For a deleted range a shard only lists the
+//! keys, one chunk per visit, and is visited again until it is done (R16).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,48 +25,48 @@ use crate::keys::{KeyRange, Revision};
 use crate::mvcc::{Store, VersionRef};
 use crate::redo::{CHUNK_BYTES, CHUNK_WRITES, Chunk};
 
-/// The largest size of these rows, except for single keys without values. The next shard can have rows that replace those
-/// of a sorted range, so this is more than [`ANSWER_BYTES_MAX`](super::ANSWER_BYTES_MAX). Small in tests.
+/// Limit on the collected rows, excluding single keys without values. It exceeds
+/// [`ANSWER_BYTES_MAX`](super::ANSWER_BYTES_MAX) because a later shard's rows may displace those of
+/// a sorted range. Small in tests.
 pub const READ_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 1 << 20 } else { 64 << 20 };
 
-/// The reads of one transaction, as far as its shards were asked.
+/// A transaction's reads from the shards visited so far.
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
     txn: Arc<pb::TxnRequest>,
-    /// What the shards have found for the compares.
     verdicts: Verdicts,
-    /// The branches that run; `None` until all shards have evaluated the compares.
+    /// The chosen branches; `None` until all shards have evaluated the compares.
     plan: Option<Plan>,
-    /// One for each operation of these branches, in the order of execution.
+    /// One per operation on those branches, in execution order.
     reads: Vec<OperationRead>,
-    /// The size of their rows.
+    /// Total size of their rows.
     bytes: usize,
-    /// The ranges and leases of all branches.
     pub footprint: Footprint,
-    /// How many keys the ranges repeat in the shards that were asked.
+    /// Redundant reads in the shards visited so far.
     repeated_keys: usize,
-    /// Deleted ranges whose keys the shard that was asked last must still list.
+    /// Deleted ranges whose keys the current shard has yet to list.
     unlisted: VecDeque<KeyRange>,
-    /// Revisions and leases of the shards. The rows are added at the end.
+    /// The shards' revisions and leases. The rows are added at the end.
     pub state: Gathered,
 }
 
 /// The rows that one operation needs.
 #[derive(Clone, Debug)]
 struct OperationRead {
-    /// Reads these rows. Their values are needed unless `keys_only` is set.
+    /// The range to read. Values are needed unless `keys_only` is set.
     request: pb::RangeRequest,
-    /// Whether the operation writes all keys of the range. Then later operations do not need the rows.
+    /// Whether the operation writes every key in the range, so that later operations need not read
+    /// them.
     writes: bool,
-    /// Whether it deletes a range without `prev_kv`, so that it needs only the keys.
+    /// Whether it deletes a range without `prev_kv`, and so needs only the keys.
     is_listed: bool,
-    /// The number of keys in the range that no earlier operation writes. Only counted for a range that is read.
+    /// The number of keys in the range that no earlier operation writes. Counted only for reads.
     count: i64,
     rows: Vec<(Bytes, OwnedRow)>,
     bytes: usize,
 }
 
-/// Limits the keys that are listed in one step to about one chunk.
+/// Limits the keys listed in one step to about one chunk.
 #[derive(Default)]
 pub struct Budget {
     keys: usize,
@@ -73,7 +74,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Passes the live keys of `range` to `each`. If the budget runs out, returns the key to continue with.
+    /// Passes the live keys in `range` to `each`. If the budget runs out, returns the key to resume
+    /// from.
     pub fn list(
         &mut self,
         store: &Store,
@@ -94,7 +96,6 @@ impl Budget {
 }
 
 impl TxnReads {
-    /// The reads of `txn`, which has this footprint.
     #[must_use]
     pub fn new(txn: pb::TxnRequest, footprint: Footprint) -> TxnReads {
         let state = Gathered { compacted: Revision::NEVER, ..Gathered::default() };
@@ -107,8 +108,8 @@ impl TxnReads {
         reads
     }
 
-    /// Must be called when all shards were asked. Returns whether they must be asked again, because only now it is
-    /// known which branches run.
+    /// Must be called after each pass. Returns true if the branches were only just chosen, so that
+    /// a second pass is needed.
     pub fn choose_branches(&mut self) -> bool {
         if self.plan.is_some() {
             return false;
@@ -116,18 +117,19 @@ impl TxnReads {
         let plan = self.verdicts.choose(&self.txn);
         let operations = plan.operations(&self.txn);
         let mut reads: Vec<_> = operations.into_iter().map(OperationRead::of).collect();
-        // A row without its value would be sorted as if the value was empty.
+        // A row without its value would sort as if the value were empty.
         if reads.iter().any(|read| read.request.sort_target() == SortTarget::Value) {
             reads.iter_mut().for_each(|read| read.request.keys_only = false);
         }
         (self.plan, self.reads) = (Some(plan), reads);
-        // The shards count them again.
+        // The second pass counts them again.
         self.repeated_keys = 0;
         true
     }
 
-    /// Asks the next shard. `owned` are its keys that are latched: ascending ranges that do not overlap.
-    /// While [`TxnReads::has_unlisted`], this must be the same shard again, and `owned` is ignored.
+    /// Reads from the next shard. `owned` is its latched key ranges, sorted and disjoint. While
+    /// [`TxnReads::has_unlisted`] is true, this must be the same shard again, and `owned` is
+    /// ignored.
     pub fn ask(&mut self, store: &Store, owned: &[KeyRange]) {
         if self.has_unlisted() {
             return self.list(store);
@@ -158,7 +160,7 @@ impl TxnReads {
         self.bytes = 0;
         for read in &mut self.reads {
             let (keys, at) = super::read_by(&read.request);
-            // A compacted revision cannot be read. The transaction will be refused.
+            // Skip compacted revisions. The transaction will be rejected.
             if at.is_none_or(|at| at >= self.state.compacted) {
                 let parts = unwritten(&keys, at, &written);
                 let parts: Vec<_> = parts.iter().flat_map(|part| within(part, owned)).collect();
@@ -177,7 +179,7 @@ impl TxnReads {
         self.list(store);
     }
 
-    /// Lists the next keys of deleted ranges.
+    /// Lists the next chunk of keys in deleted ranges.
     fn list(&mut self, store: &Store) {
         let mut budget = Budget::default();
         while let Some(range) = self.unlisted.pop_front() {
@@ -192,13 +194,13 @@ impl TxnReads {
         }
     }
 
-    /// Whether the shard that was asked last must be asked again, in a later turn.
+    /// Whether the current shard must be visited again in a later turn.
     #[must_use]
     pub fn has_unlisted(&self) -> bool {
         !self.unlisted.is_empty()
     }
 
-    /// Why the transaction must be refused, if it must. Then some rows are missing.
+    /// The limit that the transaction exceeded, if any. The rows are then incomplete.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         if self.repeated_keys > REPEATED_KEYS_MAX {
@@ -207,10 +209,10 @@ impl TxnReads {
         (self.bytes > READ_BYTES_MAX).then_some(Refusal::TooLong)
     }
 
-    /// The transaction, the branches that run, and a state on which they can run.
+    /// Returns the transaction, its chosen branches, and a state to run them on.
     ///
     /// # Panics
-    /// If not all shards were asked.
+    /// If the branches have not been chosen yet.
     #[must_use]
     pub fn finish(self) -> (Arc<pb::TxnRequest>, Plan, Gathered) {
         let TxnReads { txn, plan, reads, mut state, .. } = self;
@@ -228,7 +230,7 @@ impl TxnReads {
             let rows: usize = parts.iter().map(|part| state.within(part, at).count()).sum();
             state.omitted.push_back(count - rows as i64);
         }
-        (txn, plan.expect("all shards were asked"), state)
+        (txn, plan.expect("the branches were chosen"), state)
     }
 }
 
@@ -246,13 +248,14 @@ impl OperationRead {
             Request::RequestDeleteRange(delete) => {
                 (read(&delete.key, &delete.range_end, !delete.prev_kv), true)
             }
-            Request::RequestTxn(_) => unreachable!("its operations are visited"),
+            Request::RequestTxn(_) => unreachable!("nested transactions are flattened"),
         };
         let is_listed = writes && request.keys_only && !request.range_end.is_empty();
         OperationRead { request, writes, is_listed, count: 0, rows: Vec::new(), bytes: 0 }
     }
 
-    /// Adds the rows of the next shard. `parts` are its parts of the range that no earlier operation writes.
+    /// Adds the next shard's rows. `parts` is its share of the range, minus the keys that earlier
+    /// operations write.
     fn add(&mut self, store: &Store, parts: &[KeyRange], bytes_max: usize) {
         if parts.is_empty() {
             return;
@@ -264,23 +267,23 @@ impl OperationRead {
         if self.request.count_only {
             return;
         }
-        // Keys without values have a limit of their own.
+        // Keys without values have a separate limit.
         let is_counted = !self.writes || !self.request.keys_only;
-        // If there is a limit, the rows of this shard can replace earlier ones.
+        // With a limit, this shard's rows can displace earlier ones.
         let mut before = Vec::new();
         if self.request.limit > 0 {
             (before, self.bytes) = (std::mem::take(&mut self.rows), 0);
         }
         let bytes_max = if is_counted { bytes_max } else { usize::MAX };
         let mut selection = Selection::new(&self.request, bytes_max);
-        let mut goes_on = before.iter().all(|(key, row)| selection.add(version((key, row))));
+        let mut wants_more = before.iter().all(|(key, row)| selection.add(version((key, row))));
         for part in parts {
-            if !goes_on {
+            if !wants_more {
                 break;
             }
             store.scan(part, at, &mut |row| {
-                goes_on = selection.add(row);
-                goes_on
+                wants_more = selection.add(row);
+                wants_more
             });
         }
         let mut rows = selection.into_rows();
@@ -296,12 +299,13 @@ impl OperationRead {
     }
 }
 
-/// The parts of `keys` that an operation reads from the shards, after earlier operations have written `written`.
+/// The parts of `keys` that an operation must read from the shards, given the keys already
+/// `written`.
 fn unwritten(keys: &KeyRange, at: Option<Revision>, written: &KeySet) -> Vec<KeyRange> {
     if at.is_some() { vec![keys.clone()] } else { written.outside(keys) }
 }
 
-/// Calls `each` with all compares, also those of nested transactions.
+/// Calls `each` on every compare, including those of nested transactions.
 fn for_each_compare(txn: &pb::TxnRequest, each: &mut dyn FnMut(&pb::Compare)) {
     txn.compare.iter().for_each(&mut *each);
     for op in txn.success.iter().chain(&txn.failure) {
@@ -311,14 +315,15 @@ fn for_each_compare(txn: &pb::TxnRequest, each: &mut dyn FnMut(&pb::Compare)) {
     }
 }
 
-/// The parts of `range` that are in `owned`, which are ascending ranges that do not overlap. O(log owned + parts).
+/// The intersection of `range` with `owned`, which must be sorted and disjoint. O(log owned +
+/// parts).
 pub(super) fn within<'a>(
     range: &'a KeyRange,
     owned: &'a [KeyRange],
 ) -> impl Iterator<Item = KeyRange> + 'a {
-    let is_before = |mine: &KeyRange| mine.end.as_ref().is_some_and(|end| *end <= range.start);
+    let is_before = |part: &KeyRange| part.end.as_ref().is_some_and(|end| *end <= range.start);
     let first = owned.partition_point(is_before);
-    owned[first..].iter().map_while(|mine| mine.intersect(range))
+    owned[first..].iter().map_while(|part| part.intersect(range))
 }
 
 fn owned_row(row: &VersionRef<'_>) -> (Bytes, OwnedRow) {

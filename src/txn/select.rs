@@ -1,4 +1,5 @@
-//! Chooses the rows of a range that a request returns. The rows are borrowed, so only those in the answer are copied.
+//! Selects the rows that a range request returns. Rows are borrowed, so only those in the response
+//! are copied.
 
 use std::cmp::Ordering;
 
@@ -10,38 +11,38 @@ use super::{ROW_BYTES, is_sorted, passes};
 use crate::keys::{LeaseId, Revision};
 use crate::mvcc::VersionRef;
 
-/// The rows that a request needs, of those that were added so far.
+/// The rows, among those added so far, that a request may return.
 pub struct Selection<'r, 'a> {
     request: &'r pb::RangeRequest,
     rows: Vec<VersionRef<'a>>,
-    /// How many rows are needed: one more than the limit, which shows whether there are more.
+    /// The limit plus one. The extra row determines `more`.
     most: usize,
-    /// Whether a later row can replace an earlier one, because the limit applies to the sorted rows.
+    /// Whether a later row can displace an earlier one, because the limit applies after sorting.
     replaces: bool,
     bytes: usize,
     bytes_max: usize,
 }
 
 impl<'r, 'a> Selection<'r, 'a> {
-    /// A selection without rows. With more than `bytes_max` bytes of rows it need not be complete.
+    /// Creates an empty selection. It may stop early once its rows exceed `bytes_max`.
     #[must_use]
     pub fn new(request: &'r pb::RangeRequest, bytes_max: usize) -> Selection<'r, 'a> {
         let limit = usize::try_from(request.limit).unwrap_or(0);
         let most = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
-        // So many rows have more than `bytes_max` bytes, whatever is in them.
+        // This many rows exceed `bytes_max` even if they are empty.
         let most = most.min(bytes_max / ROW_BYTES + 2);
         let replaces = limit > 0 && is_sorted(request);
         Selection { request, rows: Vec::new(), most, replaces, bytes: 0, bytes_max }
     }
 
-    /// Adds the next row in key order. Returns whether further rows can be needed.
+    /// Adds the next row in key order. Returns whether more rows may be needed.
     pub fn add(&mut self, row: VersionRef<'a>) -> bool {
         if !passes(self.request, row.create, row.modified) {
             return true;
         }
         self.rows.push(row);
         if self.replaces {
-            // Not at each row, so that the sorting costs little.
+            // Sort only occasionally, to amortize the cost.
             if self.rows.len() / 2 >= self.most {
                 self.cut();
             }
@@ -56,7 +57,7 @@ impl<'r, 'a> Selection<'r, 'a> {
         self.rows.truncate(self.most);
     }
 
-    /// The rows that are needed if more are added later: those of the answer, and one more.
+    /// The rows to carry over to a later selection: those of the response, plus one.
     #[must_use]
     pub fn into_rows(mut self) -> Vec<VersionRef<'a>> {
         if self.replaces {
@@ -65,7 +66,7 @@ impl<'r, 'a> Selection<'r, 'a> {
         self.rows
     }
 
-    /// The rows of the answer as the client sees them, and whether there are more than the limit allows.
+    /// The response rows as the client sees them, and whether the limit cut any off.
     #[must_use]
     pub fn into_answer(mut self) -> (Vec<VersionRef<'a>>, bool) {
         if is_sorted(self.request) {
@@ -81,19 +82,18 @@ impl<'r, 'a> Selection<'r, 'a> {
     }
 }
 
-/// Memory for a row of an answer.
+/// Memory needed for a response row.
 #[must_use]
 pub fn row_bytes(row: &VersionRef<'_>) -> usize {
     ROW_BYTES + row.key.len() + row.value.len()
 }
 
-/// A row as the client sees it: without its value if the request asks for keys only.
+/// Strips the value if the request is `keys_only`.
 #[must_use]
 pub fn shown<'a>(request: &pb::RangeRequest, row: VersionRef<'a>) -> VersionRef<'a> {
     if request.keys_only { VersionRef { value: b"", ..row } } else { row }
 }
 
-/// A row of an answer as a version.
 #[must_use]
 pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
     VersionRef {
@@ -101,14 +101,14 @@ pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
         value: &kv.value,
         create: Revision(kv.create_revision),
         modified: Revision(kv.mod_revision),
-        // Nothing reads it.
+        // Unused.
         sub: 0,
         version: kv.version,
         lease: LeaseId(kv.lease),
     }
 }
 
-/// The order in which a request wants its rows. Rows with an equal sort target ascend by key, in both directions.
+/// A request's sort order. Ties are broken by ascending key, even in descending order.
 #[derive(Clone, Copy, Debug)]
 pub struct RowOrder {
     target: SortTarget,
@@ -116,20 +116,18 @@ pub struct RowOrder {
 }
 
 impl RowOrder {
-    /// The order of `request`.
     #[must_use]
     pub fn of(request: &pb::RangeRequest) -> RowOrder {
         let descends = request.sort_order() == SortOrder::Descend;
         RowOrder { target: request.sort_target(), descends }
     }
 
-    /// Whether rows cannot be compared without their values.
     #[must_use]
     pub fn needs_values(self) -> bool {
         self.target == SortTarget::Value
     }
 
-    /// Only rows with the same key are equal.
+    /// A total order: only rows with the same key are equal.
     #[must_use]
     pub fn compare(self, a: &VersionRef<'_>, b: &VersionRef<'_>) -> Ordering {
         let ascending = match self.target {
@@ -144,7 +142,6 @@ impl RowOrder {
     }
 }
 
-/// Sorts rows as requested.
 pub(super) fn sort<T>(
     request: &pb::RangeRequest,
     rows: &mut [T],

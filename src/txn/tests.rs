@@ -65,7 +65,7 @@ fn run(state: &mut Gathered, txn: &pb::TxnRequest) -> Result<Executed, Refusal> 
 }
 
 #[test]
-fn a_small_transaction_cannot_keep_values_without_bound() {
+fn values_kept_by_ignore_value_are_limited() {
     let (half, large) = ("v".repeat(KEPT_BYTES_MAX / 2), "v".repeat(KEPT_BYTES_MAX + 1));
     let mut state = state(&[("a", &half), ("b", &half), ("c", &large), ("d", "v")]);
     let keep = |key: &'static str| {
@@ -84,7 +84,7 @@ fn a_small_transaction_cannot_keep_values_without_bound() {
 }
 
 #[test]
-fn an_absent_key_has_zero_numbers_and_no_value() {
+fn an_absent_key_has_zero_fields_and_no_value() {
     let state = state(&[]);
     for (result, holds_for_zero) in [
         (CompareResult::Equal, true),
@@ -99,7 +99,7 @@ fn an_absent_key_has_zero_numbers_and_no_value() {
 }
 
 #[test]
-fn what_a_compare_does_not_give_is_zero_or_empty() {
+fn a_missing_value_operand_is_empty() {
     let state = state(&[("a", "1"), ("empty", "")]);
     let bare = |key: &str, result| {
         let value = TargetUnion::Value(Bytes::new());
@@ -113,12 +113,12 @@ fn what_a_compare_does_not_give_is_zero_or_empty() {
 }
 
 #[test]
-fn a_comparison_with_unknown_names_is_taken_as_etcd_takes_it() {
+fn unknown_compare_targets_and_operators_behave_as_in_etcd() {
     let state = state(&[("a", "1")]);
     let version = |target, result| pb::Compare { target, result, ..version_is("a", 2) };
     let (known, equal) = (CompareTarget::Version as i32, CompareResult::Equal as i32);
     assert!(holds(&state, &version(known, equal)));
-    assert!(holds(&state, &version(known, 7)), "an unknown result is given");
+    assert!(holds(&state, &version(known, 7)), "an unknown operator always holds");
     assert!(holds(&state, &version(9, equal)), "everything equals an unknown target");
     assert!(!holds(&state, &version(9, CompareResult::Less as i32)));
     let value = TargetUnion::Value(Bytes::new());
@@ -141,7 +141,7 @@ fn a_range_compare_holds_only_if_it_holds_for_every_key() {
 }
 
 #[test]
-fn reads_see_the_writes_before_them_and_headers_tell_when() {
+fn reads_see_earlier_writes_and_report_their_revision() {
     let mut state = state(&[("a", "1")]);
     let success = vec![range("a", ""), put("a", "2"), range("a", ""), delete("a", "")];
     let txn = pb::TxnRequest { success, ..Default::default() };
@@ -165,7 +165,7 @@ fn reads_see_the_writes_before_them_and_headers_tell_when() {
 }
 
 #[test]
-fn nested_compares_look_at_the_state_before_the_transaction() {
+fn nested_compares_see_the_state_before_the_transaction() {
     let mut state = state(&[]);
     let absent =
         compare("n", CompareTarget::Version, CompareResult::Equal, TargetUnion::Version(0));
@@ -181,7 +181,7 @@ fn nested_compares_look_at_the_state_before_the_transaction() {
 }
 
 #[test]
-fn a_refused_operation_stops_the_whole_transaction_before_it_begins() {
+fn an_invalid_operation_rejects_the_transaction_before_any_write() {
     let mut state = state(&[("a", "1")]);
     let future = op(Request::RequestRange(pb::RangeRequest {
         key: "a".into(),
@@ -194,7 +194,7 @@ fn a_refused_operation_stops_the_whole_transaction_before_it_begins() {
 }
 
 #[test]
-fn of_several_mistakes_the_first_operation_that_cannot_run_is_told() {
+fn the_first_invalid_operation_determines_the_error() {
     let refusal = |ops: Vec<pb::RequestOp>| {
         let txn = pb::TxnRequest { success: ops, ..Default::default() };
         run(&mut state(&[("a", "1")]), &txn).map(|_| ())
@@ -216,7 +216,7 @@ fn of_several_mistakes_the_first_operation_that_cannot_run_is_told() {
 }
 
 #[test]
-fn a_comparison_without_its_operand_compares_with_zero_or_nothing() {
+fn a_compare_without_an_operand_uses_the_default() {
     let state = state(&[("a", "1")]);
     let value = |result| pb::Compare {
         result: result as i32,
@@ -229,7 +229,7 @@ fn a_comparison_without_its_operand_compares_with_zero_or_nothing() {
 }
 
 #[test]
-fn a_negative_revision_is_a_compacted_one_inside_a_transaction() {
+fn a_negative_revision_counts_as_compacted_in_a_transaction() {
     let mut state = state(&[("a", "1")]);
     let past = op(Request::RequestRange(pb::RangeRequest {
         key: "a".into(),
@@ -240,9 +240,9 @@ fn a_negative_revision_is_a_compacted_one_inside_a_transaction() {
     assert_eq!(run(&mut state, &txn).map(|_| ()), Err(Refusal::Compacted));
 }
 
-/// The transaction that makes etcd 3.7.3 panic at once and at every restart.
+/// This transaction makes etcd 3.7.3 panic, immediately and on every restart.
 #[test]
-fn keeping_the_value_of_a_key_deleted_from_key_on_is_key_not_found() {
+fn ignore_value_after_an_unbounded_delete_is_key_not_found() {
     let mut state = state(&[("b", "1")]);
     let keep = op(Request::RequestPut(pb::PutRequest {
         key: "b".into(),
@@ -250,12 +250,12 @@ fn keeping_the_value_of_a_key_deleted_from_key_on_is_key_not_found() {
         ..Default::default()
     }));
     let txn = pb::TxnRequest { success: vec![delete("a", "\0"), keep], ..Default::default() };
-    assert!(!has_duplicates(&txn), "etcd's check does not see it");
+    assert!(!has_duplicates(&txn), "etcd's check misses this");
     assert_eq!(run(&mut state, &txn).map(|_| ()), Err(Refusal::KeyNotFound));
     assert_eq!(state.writes.writes().count(), 0);
     let txn =
         pb::TxnRequest { success: vec![delete("a", "\0"), put("b", "2")], ..Default::default() };
-    run(&mut state, &txn).expect("a put with a value is as good as new");
+    run(&mut state, &txn).expect("a plain put recreates the key");
     assert_eq!(state.get(b"b").map(|row| (row.version, row.create)), Some((1, Revision(10))));
 }
 
@@ -277,9 +277,9 @@ fn two_writes_of_a_key_on_one_branch_are_duplicates() {
     assert!(has_duplicates(&txn(vec![put("a", "1"), nested(vec![delete("a", "")], vec![])])));
 }
 
-/// To compare each operation with all others would take minutes. Nested transactions allow so many in a request.
+/// Comparing operations pairwise would take minutes. Nesting allows this many in one request.
 #[test]
-fn a_hundred_thousand_operations_are_checked_at_once() {
+fn a_hundred_thousand_operations_are_checked_quickly() {
     let ops = |n| [put(&format!("put {n}"), ""), delete(&format!("delete {n}"), "")];
     let txn = pb::TxnRequest { success: (0..50_000).flat_map(ops).collect(), ..Default::default() };
     assert!(!has_duplicates(&txn));
@@ -287,7 +287,7 @@ fn a_hundred_thousand_operations_are_checked_at_once() {
 }
 
 #[test]
-fn a_range_is_filtered_sorted_and_cut_in_that_order() {
+fn a_range_is_sorted_before_it_is_limited() {
     let mut state = state(&[("a", "3"), ("b", "1"), ("c", "2")]);
     let request = pb::RangeRequest {
         key: "a".into(),
@@ -303,21 +303,21 @@ fn a_range_is_filtered_sorted_and_cut_in_that_order() {
     let executed = run(&mut state, &txn).expect("runs");
     assert_eq!(executed.revision, None);
     let Some(Response::ResponseRange(answer)) = &executed.response.responses[0].response else {
-        panic!("a range answers a range")
+        panic!("expected a range response")
     };
     let keys: Vec<_> = answer.kvs.iter().map(|kv| &kv.key[..]).collect();
     assert_eq!((keys, answer.more, answer.count), (vec![&b"a"[..], b"c"], true, 3));
     assert!(answer.kvs.iter().all(|kv| kv.value.is_empty()));
 }
 
-/// The answer to `request` for all keys: the keys, and whether there are more.
+/// Runs `request` over all keys. Returns the resulting keys and the `more` flag.
 fn arranged(request: pb::RangeRequest) -> (String, bool) {
     let mut state = state(&[("a", "3"), ("b", "1"), ("c", "2"), ("d", "1")]);
     let request = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..request };
     let success = vec![op(Request::RequestRange(request))];
     let executed = run(&mut state, &pb::TxnRequest { success, ..Default::default() });
     let response = executed.expect("runs").response.responses.remove(0).response;
-    let Some(Response::ResponseRange(answer)) = response else { panic!("a range answers a range") };
+    let Some(Response::ResponseRange(answer)) = response else { panic!("expected a range") };
     let keys = answer.kvs.iter().flat_map(|kv| kv.key.to_vec());
     (String::from_utf8(keys.collect()).expect("text"), answer.more)
 }
@@ -336,11 +336,11 @@ fn a_sort_target_without_an_order_sorts_ascending() {
     assert_eq!(by_value(2, SortOrder::None), ("bd".to_owned(), true));
     assert_eq!(by_value(2, SortOrder::Ascend), ("bd".to_owned(), true));
     assert_eq!(by_value(0, SortOrder::None), ("bdca".to_owned(), false));
-    assert_eq!(by_value(0, SortOrder::Descend), ("acbd".to_owned(), false), "equals stay in order");
+    assert_eq!(by_value(0, SortOrder::Descend), ("acbd".to_owned(), false), "ties ascend by key");
 }
 
 #[test]
-fn only_the_rows_of_the_answer_count_for_its_size() {
+fn only_returned_rows_count_toward_the_response_size() {
     let long = "v".repeat(ANSWER_BYTES_MAX / 2);
     let state = state(&[("a", &long), ("b", &long), ("c", &long)]);
     let all = |request: pb::RangeRequest| {
@@ -370,7 +370,7 @@ fn only_the_rows_of_the_answer_count_for_its_size() {
 }
 
 #[test]
-fn a_transaction_can_read_back_what_it_writes_but_not_again_and_again() {
+fn reading_back_own_writes_is_limited() {
     let (state, count) = (state(&[]), REPEATED_KEYS_MAX / 10);
     let keys: Vec<String> = (0..count).map(|n| format!("{n:06}")).collect();
     let puts: Vec<pb::RequestOp> = keys.iter().map(|key| put(key, "")).collect();
