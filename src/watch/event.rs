@@ -1,4 +1,4 @@
-//! One change of one key. It is encoded once, and the bytes are copied into the response of each watcher.
+//! A watch event. It is encoded once, and the bytes are copied into each watcher's response.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -8,39 +8,37 @@ use crate::mvcc::{Position, VersionRef};
 
 /// `WatchResponse.events`: field 11, length-delimited.
 const EVENTS_TAG: u8 = 11 << 3 | 2;
-/// `Event.type`: field 1, varint; followed by the type's number.
+/// `Event.type` (field 1, varint) with the value `DELETE`.
 const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
 /// `Event.kv` and `Event.prev_kv`: fields 2 and 3, length-delimited.
 const KV_TAG: u8 = 2 << 3 | 2;
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
 
-/// One change. Cheap to clone.
+/// A change to one key. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// The revision of the change.
     pub revision: Revision,
-    /// Its sub-revision.
+    /// The sub-revision.
     pub sub: u32,
-    /// Whether the key was deleted.
     pub delete: bool,
-    /// Whether the `prev_kv` that a watcher asks for may be missing, because a block of the checkpoint is damaged.
+    /// Whether a requested `prev_kv` may be missing because a checkpoint block is corrupt.
     pub lacks_previous: bool,
-    /// An encoded `mvccpb.Event`: type and `kv` in the first `plain_bytes`, then `prev_kv` if there is
-    /// one. So the event without `prev_kv` is a prefix of these bytes.
+    /// An encoded `mvccpb.Event`. The first `plain_bytes` hold the type and `kv`, and the rest
+    /// holds `prev_kv`, if any. The event without `prev_kv` is therefore a prefix.
     body: Bytes,
     plain_bytes: u32,
 }
 
 impl Event {
-    /// A put; `before` is the live version that it replaced, if a watcher asks for it.
+    /// A put. `before` is the live version that it replaced, if any watcher needs it.
     #[must_use]
     pub fn put(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
-        // If a transaction deletes a key and writes it again, the event has no `prev_kv`, as in etcd.
+        // As in etcd, there is no `prev_kv` if a transaction deletes a key and puts it again.
         let before = before.filter(|_| version.create < version.modified);
         Event::new(version, false, before)
     }
 
-    /// A deletion; `before` is the last live version of the key, if a watcher asks for it.
+    /// A deletion. `before` is the key's last live version, if any watcher needs it.
     #[must_use]
     pub fn delete(
         key: &[u8],
@@ -48,8 +46,8 @@ impl Event {
         sub: u32,
         before: Option<&VersionRef<'_>>,
     ) -> Event {
-        // In etcd's event of a deletion, `kv` has only the key and the modified revision.
-        let gone = VersionRef {
+        // In etcd's delete event, `kv` has only the key and the mod revision.
+        let tombstone = VersionRef {
             key,
             value: b"",
             create: Revision::ZERO,
@@ -58,18 +56,17 @@ impl Event {
             version: 0,
             lease: crate::keys::LeaseId::NONE,
         };
-        Event::new(&gone, true, before)
+        Event::new(&tombstone, true, before)
     }
 
-    /// Stands for the events of a large revision, which watchers read from the history (R16). Its position is after all
-    /// of them. Never sent to a client.
+    /// Stands in for a large revision's events, which watchers read from the history (R16). It
+    /// sorts after all of them and is never sent to a client.
     #[must_use]
     pub fn placeholder(revision: Revision) -> Event {
         let (sub, body) = (u32::MAX, Bytes::new());
         Event { revision, sub, delete: false, lacks_previous: false, body, plain_bytes: 0 }
     }
 
-    /// Whether this is an [`Event::placeholder`].
     #[must_use]
     pub fn is_placeholder(&self) -> bool {
         self.sub == u32::MAX
@@ -98,13 +95,12 @@ impl Event {
         }
     }
 
-    /// The position of the change in the order of all changes.
     #[must_use]
     pub fn position(&self) -> Position {
         (self.revision, self.sub)
     }
 
-    /// About how much memory the event takes.
+    /// Approximate memory usage.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.body.len() + size_of::<Event>()
@@ -116,14 +112,14 @@ impl Event {
         self.body.len() > self.plain_bytes as usize
     }
 
-    /// The length of the event as a field of a `WatchResponse`.
+    /// The event's encoded length as a `WatchResponse` field.
     #[must_use]
     pub fn field_len(&self, previous: bool) -> usize {
         field_len(self.part(previous).len())
     }
 
-    /// Writes the event as a field of a `WatchResponse`, with `prev_kv` if `previous` is set and it has one.
-    /// `out` must have room for [`Event::field_len`].
+    /// Writes the event as a `WatchResponse` field, including any `prev_kv` if `previous` is set.
+    /// `out` must have room for [`Event::field_len`] bytes.
     #[inline]
     pub fn put_field(&self, out: &mut BytesMut, previous: bool) {
         let part = self.part(previous);
@@ -137,7 +133,7 @@ impl Event {
     }
 }
 
-/// The length of a field with `bytes` bytes: a tag of one byte, their length, the bytes.
+/// The encoded length of a length-delimited field with a one-byte tag.
 fn field_len(bytes: usize) -> usize {
     1 + encoded_len_varint(bytes as u64) + bytes
 }
@@ -170,26 +166,26 @@ mod tests {
     }
 
     #[test]
-    fn a_put_is_what_prost_makes_of_it() {
+    fn a_put_decodes_with_prost() {
         let long = vec![7; 300];
         let (now, before) = (version(&long, 1 << 40, 2, -1), version(b"", 9, 1, 0));
         let event = Event::put(&now, Some(&before));
         assert_eq!(event.position(), (Revision(1 << 40), 3));
 
         let seen = decoded(&event, true);
-        let kv = seen.kv.expect("always there");
+        let kv = seen.kv.expect("kv is set");
         assert_eq!((kv.key.as_ref(), kv.value.len(), kv.lease), (&b"key"[..], 300, -1));
         assert_eq!((kv.create_revision, kv.mod_revision), ((1 << 40) - 1, 1 << 40));
         assert_eq!(kv.version, 2);
-        let prev = seen.prev_kv.expect("asked for");
+        let prev = seen.prev_kv.expect("requested");
         assert_eq!((prev.mod_revision, prev.version, prev.value.len()), (9, 1, 0));
-        assert_eq!(decoded(&event, false).prev_kv, None, "not asked for");
+        assert_eq!(decoded(&event, false).prev_kv, None, "not requested");
         assert!(!Event::put(&now, None).has_previous());
         assert!(!Event::put(&version(b"new", 10, 1, 0), Some(&before)).has_previous());
     }
 
     #[test]
-    fn a_deletion_shows_key_and_modified_revision_alone() {
+    fn a_delete_has_only_the_key_and_mod_revision() {
         let event = Event::delete(b"key", Revision(7), 1, Some(&version(b"old", 6, 1, 0)));
         let expected = mvccpb::KeyValue {
             key: b"key".to_vec().into(),

@@ -1,11 +1,13 @@
-//! The watch streams of one core's clients. The hub sends each watcher every event once, in the order of
-//! revisions, whole revisions, and nothing above the watermark. A client that is too slow does not delay
-//! others: its watchers read the missed events from the history later (R11).
+//! Serves the watch streams of one core's clients.
 //!
-//! A watcher reads [history](Action::History) in bounded chunks until it is near the watermark. Then it
-//! [registers](Action::Register) with the shards and is live. If its client has too many unread bytes, it is
-//! [unregistered](Action::Unregister), and reads history again from its last event on. The engine executes
-//! the [actions](Action) of the hub.
+//! The hub sends each watcher every event exactly once, in revision order and in whole revisions,
+//! and never anything above the watermark. A slow client does not delay others: its watchers catch
+//! up from the history later (R11).
+//!
+//! A watcher reads [history](Action::History) in bounded chunks until it is near the watermark,
+//! then [registers](Action::Register) with the shards and becomes live. If its client has too many
+//! unread bytes, it is [unregistered](Action::Unregister) and resumes from the history after its
+//! last event. The engine executes the hub's [actions](Action).
 
 mod assembly;
 mod catch_up;
@@ -30,7 +32,7 @@ use crate::mvcc::Position;
 use assembly::Assembly;
 use pins::{HistoryPins, Pin};
 
-/// The watch id in responses that are for no watcher, or for all watchers of a stream.
+/// The watch ID of responses that address no watcher, or all of a stream's watchers.
 const NOBODY: i64 = -1;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -38,25 +40,25 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Most inputs of a stream that wait until its client has received enough. They arrive a few at a time.
-const LATER_MAX: usize = 200;
+/// Limit on a stream's inputs that are deferred because of backpressure. They arrive a few at a
+/// time.
+const DEFERRED_MAX: usize = 200;
 
-/// The configuration of a hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubConfig {
-    /// The cluster's number, for headers.
+    /// For response headers.
     pub cluster_id: u64,
-    /// The member's number, for headers.
+    /// For response headers.
     pub member_id: u64,
-    /// `--max-request-bytes`: fragments are shorter than this and an overhead of 512 KiB together.
+    /// `--max-request-bytes`. Fragments are smaller than this plus 512 KiB.
     pub max_request_bytes: usize,
-    /// `--watch-progress-notify-interval`; each stream adds up to a tenth of it.
+    /// `--watch-progress-notify-interval`. Each stream adds up to 10% jitter.
     pub progress_notify_ms: u64,
-    /// If more bytes than this wait in one stream, its watchers stall.
+    /// A stream's watchers stall when it has more unread bytes than this.
     pub waiting_bytes_max: usize,
-    /// Memory for the responses of this core, which its clients share.
+    /// This core's memory budget for responses, shared by its clients.
     pub responses_bytes_max: usize,
-    /// About how many bytes of history are read at once.
+    /// Approximate size of one history read.
     pub history_bytes: usize,
 }
 
@@ -74,76 +76,59 @@ impl Default for HubConfig {
     }
 }
 
-/// The current time and revisions, for each call of the hub.
+/// The current time and revisions, passed to each hub call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
-    /// For [`Hub::advance`] the watermark that was loaded before this core's queues were drained;
-    /// for [`Hub::input`] the newest watermark.
+    /// For [`Hub::advance`], the watermark as loaded before this core's queues were drained. For
+    /// [`Hub::input`], the latest watermark.
     pub watermark: Revision,
     /// The revision of the last compaction.
     pub compacted: Revision,
-    /// Milliseconds of a monotonic clock.
+    /// Monotonic time.
     pub now_ms: u64,
 }
 
-/// A request of the hub to the engine. Each `Register` and each `History` must be answered exactly once.
+/// A request from the hub to the engine. Each `Register` and `History` must get exactly one reply.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
-    /// Register `watcher` with every shard that owns a part of `range`: the shards send it all events from now
-    /// on. They also return the events that they already have from `from` on, including those above the
-    /// watermark. The answer is [`Hub::registered`], [`Hub::too_far`], [`Hub::compacted`] or [`Hub::unreadable`].
+    /// Register `watcher` with every shard that owns part of `range`, so that they send it all
+    /// future events. The shards also return their existing events starting at `from`, including
+    /// those above the watermark. Reply with [`Hub::registered`], [`Hub::too_far`],
+    /// [`Hub::compacted`] or [`Hub::unreadable`].
     Register {
-        /// The watcher.
         watcher: WatcherId,
-        /// Its keys.
         range: KeyRange,
-        /// The first revision that it needs.
         from: Revision,
-        /// Whether the events need a `prev_kv`.
         prev_kv: bool,
-        /// The history from this revision on may be read even if it is compacted.
+        /// Allows reading the history from this revision on, even if it is compacted.
         pin: Option<Pin>,
     },
     /// Remove `watcher` from all shards.
-    Unregister {
-        /// The watcher.
-        watcher: WatcherId,
-    },
-    /// Read history from `from` up to the watermark: about `max_bytes` at most. The
-    /// answer is [`Hub::history`], [`Hub::compacted`] or [`Hub::unreadable`].
+    Unregister { watcher: WatcherId },
+    /// Read up to about `max_bytes` of history, from `from` up to the watermark. Reply with
+    /// [`Hub::history`], [`Hub::compacted`] or [`Hub::unreadable`].
     History {
-        /// The watcher.
         watcher: WatcherId,
-        /// Its keys.
         range: KeyRange,
-        /// The first position that it needs.
         from: Position,
-        /// Whether the events need a `prev_kv`.
         prev_kv: bool,
-        /// About how many bytes.
         max_bytes: usize,
         /// As for [`Action::Register`].
         pin: Option<Pin>,
     },
-    /// Send an encoded `WatchResponse`. When it is sent, [`WatchInput::Sent`] must report its length.
-    Send {
-        /// The stream.
-        stream: StreamId,
-        /// The response.
-        bytes: Bytes,
-    },
+    /// Send an encoded `WatchResponse`. [`WatchInput::Sent`] must report its length once it is
+    /// sent.
+    Send { stream: StreamId, bytes: Bytes },
 }
 
-/// Sizes of a hub, for metrics and tests.
+/// Hub statistics, for metrics and tests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Open streams.
     pub streams: usize,
-    /// Watchers.
     pub watchers: usize,
     /// Watchers that are not live yet.
     pub slow: usize,
-    /// Events that wait for the watermark.
+    /// Events waiting for the watermark.
     pub pending: usize,
 }
 
@@ -154,41 +139,39 @@ pub struct Hub {
     config: HubConfig,
     memory: ResponseMemory,
     term: u64,
-    /// The watermark of the last [`Hub::advance`]: all events up to it were released.
+    /// The watermark of the last [`Hub::advance`]. All events up to it have been released.
     w: Revision,
     compacted: Revision,
     streams: BTreeMap<StreamId, Stream>,
     watchers: NumberedSlots<Watcher>,
-    /// Events above the watermark, for live and registering watchers. Limited by the number of writes that can be
-    /// in flight.
+    /// Events above the watermark, for live and registering watchers. Bounded by the number of
+    /// writes in flight.
     pending: BTreeMap<Position, Matched>,
-    /// Has the watchers in phase `Queued`.
+    /// Holds the watchers in phase `Queued`.
     shares: Shares,
-    /// Numbers of the running reads that can return much data.
+    /// Watcher numbers of the in-flight reads that may return a lot of data.
     reads: BTreeSet<u64>,
-    /// The large revision that is being read for a watcher.
+    /// The large revision currently being read for a watcher.
     assembly: Option<Assembly>,
-    /// Numbers of watchers in phase `Queued` that have reached a large revision while another one was being read.
+    /// `Queued` watchers that reached a large revision while another was being read.
     awaiting_assembly: VecDeque<u64>,
     pins: HistoryPins,
-    /// Numbers of watchers in phase `Compacted`.
+    /// Watchers in phase `Compacted`.
     awaiting_compaction: Vec<u64>,
-    /// Numbers of watchers in phase `Ahead`, each after the watermark that it awaits.
+    /// Watchers in phase `Ahead`, each with the watermark that it awaits.
     awaiting_watermark: Vec<(Revision, u64)>,
-    /// Streams with a progress request that was not answered yet.
+    /// Streams with an outstanding progress request.
     asking: BTreeSet<StreamId>,
-    /// When to check next whether these can be answered.
+    /// When to check those requests next.
     look_due_ms: u64,
-    /// The lowest watermark at which one of these can be answered.
+    /// The lowest watermark at which one of them can be served.
     progress_at: Option<Revision>,
-    /// When each stream is due for progress notifications.
+    /// When each stream's next progress notifications are due.
     progress_due: BTreeSet<(u64, StreamId)>,
-    /// Events sent, counted for each watcher.
     sent_events: u64,
 }
 
 impl Hub {
-    /// A hub without streams.
     #[must_use]
     pub fn new(core: CoreId, config: HubConfig) -> Hub {
         let memory = ResponseMemory::default();
@@ -217,27 +200,26 @@ impl Hub {
         }
     }
 
-    /// Sets the Raft term for the headers of responses.
+    /// Sets the Raft term for response headers.
     pub fn set_term(&mut self, term: u64) {
         self.term = term;
     }
 
-    /// Keeps the history from `pin` on readable for the live watchers of the large revision after it, whose placeholder
-    /// must be added, too.
+    /// Keeps the history from `pin` on readable for live watchers of the large revision that
+    /// follows it. The caller must also add that revision's placeholder.
     pub fn pin(&mut self, pin: Pin) {
         self.pins.add(pin);
     }
 
-    /// Handles what happens on a client's stream.
     pub fn input(&mut self, id: StreamId, input: WatchInput, now: Now, out: &mut Vec<Action>) {
-        let is_asked =
+        let is_request =
             !matches!(input, WatchInput::Open { .. } | WatchInput::Sent { .. } | WatchInput::Close);
-        if is_asked
+        if is_request
             && let Some(stream) = self.streams.get_mut(&id)
-            // More responses would take more and more memory.
+            // Apply backpressure: further responses would use unbounded memory.
             && (stream.waiting_bytes > 2 * self.config.waiting_bytes_max || !stream.later.is_empty())
         {
-            if stream.later.len() < LATER_MAX {
+            if stream.later.len() < DEFERRED_MAX {
                 stream.later.push_back(input);
             }
             return;
@@ -256,7 +238,7 @@ impl Hub {
         }
     }
 
-    /// Counts streams, watchers and events. O(watchers).
+    /// O(watchers).
     #[must_use]
     pub fn counts(&self) -> Counts {
         Counts {
@@ -267,7 +249,7 @@ impl Hub {
         }
     }
 
-    /// How many events were sent. An event counts for each watcher that gets it.
+    /// Total events sent, counted once per recipient watcher.
     #[must_use]
     pub fn sent_events(&self) -> u64 {
         self.sent_events
@@ -308,7 +290,7 @@ impl Hub {
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.cancel(id, cancel.watch_id, now.watermark, out);
             }
-            // As in etcd, a stream without watchers gets no answer.
+            // As in etcd, a stream without watchers gets no response.
             Some(RequestUnion::ProgressRequest(_)) if !stream.watchers.is_empty() => {
                 self.asking.insert(id);
             }
@@ -326,7 +308,7 @@ impl Hub {
         // An empty key means the lowest possible key.
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         let range = KeyRange::from_request(key, &request.range_end);
-        let stream = self.streams.get_mut(&stream_id).expect("just seen");
+        let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
         let refusal = if request.start_revision < 0 {
             Some(COMPACTED)
         } else if range.is_empty() {
@@ -378,7 +360,7 @@ impl Hub {
         }
     }
 
-    /// Whether requests of this stream wait until its client has received enough.
+    /// Whether this stream has requests deferred by backpressure.
     #[must_use]
     pub fn has_later(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|stream| !stream.later.is_empty())
@@ -397,23 +379,23 @@ impl Hub {
         }
     }
 
-    /// Cancels the watchers for whose client and keys `may_go_on` returns false.
+    /// Cancels every watcher whose user and key range the predicate rejects.
     pub fn cancel_forbidden(
         &mut self,
         may_go_on: impl Fn(Option<&Principal>, &KeyRange) -> bool,
         reason: &str,
         out: &mut Vec<Action>,
     ) {
-        let mut lost = Vec::new();
+        let mut forbidden = Vec::new();
         for stream in self.streams.values() {
-            let is_lost = |index: &usize| {
+            let is_forbidden = |index: &usize| {
                 let Watcher { range, phase, .. } = self.watchers.get(*index);
-                // The client was already told that this watcher is canceled.
+                // The client already knows that this watcher is canceled.
                 !matches!(phase, Phase::Ended) && !may_go_on(stream.by.as_ref(), range)
             };
-            lost.extend(stream.watchers.values().copied().filter(is_lost));
+            forbidden.extend(stream.watchers.values().copied().filter(is_forbidden));
         }
-        for index in lost {
+        for index in forbidden {
             let cancel_reason = reason.to_owned();
             let canceled = pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() };
             self.send_end(index, canceled, out);
@@ -421,14 +403,14 @@ impl Hub {
         }
     }
 
-    /// The auth revision at which the client of a stream was last identified, if it was.
+    /// The auth revision at which the stream's client last authenticated.
     #[must_use]
     pub fn identified_at(&self, id: StreamId) -> Option<u64> {
         self.streams.get(&id)?.by.as_ref().map(|by| by.revision)
     }
 
     fn cancel(&mut self, id: StreamId, watch_id: i64, w: Revision, out: &mut Vec<Action>) {
-        let stream = self.streams.get(&id).expect("just seen");
+        let stream = self.streams.get(&id).expect("checked by the caller");
         let Some(&index) = stream.watchers.get(&watch_id) else { return };
         self.drop_watcher(index, out);
         let canceled =
@@ -450,7 +432,8 @@ impl Hub {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
         self.pins.release(index);
-        // If it is registering, `registered` unregisters it: some shards may not have added it yet.
+        // A registering watcher is unregistered later by `registered`, because some shards may not
+        // have added it yet.
         if matches!(watcher.phase, Phase::Live) {
             out.push(Action::Unregister { watcher: self.name(number) });
         }
@@ -491,8 +474,8 @@ impl Hub {
         WatcherId { core: self.core, number }
     }
 
-    /// The interval of a stream's progress notifications: the configured one, and up to a tenth more, so that
-    /// not all streams are due at the same time.
+    /// A stream's progress notification interval. Up to 10% jitter keeps streams from being due at
+    /// the same time.
     fn progress_period_ms(&self, id: StreamId) -> u64 {
         let interval_ms = self.config.progress_notify_ms.max(100);
         let spread = id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
@@ -500,7 +483,7 @@ impl Hub {
     }
 }
 
-/// The next free watch id of a stream, from 0 upward.
+/// Allocates the stream's next free watch ID, counting from 0.
 fn pick_id(stream: &mut Stream) -> i64 {
     while stream.watchers.contains_key(&stream.next_id) {
         stream.next_id += 1;

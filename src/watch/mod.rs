@@ -1,8 +1,8 @@
-//! Watches. The [`Registry`] of a shard has the watchers of its keys. The [`Hub`] of a core has the watch
-//! streams of the core's clients, and sends the events in the order of revisions.
+//! Watches. Each shard's [`Registry`] indexes the watchers of its keys. Each core's [`Hub`] owns
+//! its clients' watch streams and delivers events in revision order.
 //!
 //! ```text
-//! shard: change ─▶ Registry::matching ─▶ Matched ──(queue of the core)──▶ Hub::matched
+//! shard: change ─▶ Registry::matching ─▶ Matched ──(the core's queue)──▶ Hub::matched
 //! client: request ─▶ Hub::input ─▶ Action::{History, Register} ─▶ shards ─▶ Hub::{history, registered}
 //! each turn: Hub::advance(W) ─▶ Action::Send, every event ≤ W once, whole revisions, in order
 //! ```
@@ -24,52 +24,50 @@ use cored_proto::etcdserverpb as pb;
 use crate::auth::Principal;
 use crate::keys::CoreId;
 
-/// The number of a client's watch stream on the core of its connection; never used twice.
+/// Identifies a watch stream on its connection's core. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct StreamId(pub u64);
 
-/// Identifies one registration of a watcher with the shards, or one read of its history. A watcher that
-/// registers again gets a new number, so messages for the old registration are ignored.
+/// Identifies one shard registration or one history read of a watcher. The watcher gets a new
+/// number for each, so that stale messages are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WatcherId {
-    /// The core of the client's connection.
+    /// The core that serves the client's connection.
     pub core: CoreId,
-    /// The number on that core; never used twice.
+    /// The watcher number, unique on that core and never reused. Unrelated to the client's watch
+    /// ID.
     pub number: u64,
 }
 
-/// One event, and the watchers of one core that get it.
+/// An event and its recipients on one core.
 #[derive(Clone, Debug)]
 pub struct Matched {
-    /// The event.
     pub event: Event,
-    /// Numbers of [`WatcherId`]s.
+    /// The [`WatcherId::number`]s of the recipients.
     pub watchers: Vec<u64>,
 }
 
-/// What happens on a client's watch stream.
+/// An input from a client's watch stream.
 #[derive(Clone, PartialEq, Debug)]
 pub enum WatchInput {
-    /// The stream begins.
+    /// The stream was opened.
     Open {
-        /// The number of the client's connection.
+        /// The connection ID.
         client: u64,
     },
-    /// The client was identified as this user.
+    /// The client authenticated as this user.
     Identified(Principal),
-    /// A message of the client.
     Request(pb::WatchRequest),
-    /// A request for a watcher was refused, with etcd's text.
+    /// A create request was rejected with this etcd error text.
     Refused(String),
     /// The client has received this many bytes of responses.
     Sent {
-        /// Bytes.
         bytes: usize,
     },
-    /// The stream has ended; nothing more may be sent to it.
+    /// The stream was closed. Nothing more may be sent on it.
     Close,
 }
 
-/// Why a watcher is canceled if a revision does not fit into a gRPC message.
+/// The cancel reason for a revision that does not fit in a gRPC message.
 pub const TOO_LARGE: &str =
     "the events of one revision exceed 2 GiB; watch with the option fragment";

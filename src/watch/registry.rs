@@ -1,5 +1,5 @@
-//! The watchers of one shard's keys. Watchers of single keys are in a map, those of ranges in an interval
-//! tree. Only the hub knows which events a watcher has received.
+//! A shard's index of watchers by key. Single-key watchers are in a map, and range watchers in an
+//! interval tree. Only the hub tracks which events a watcher has received.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,14 @@ use super::WatcherId;
 use crate::keys::KeyRange;
 use crate::keys::intervals::Intervals;
 
-/// Watchers of one key or range, and whether each asks for `prev_kv`.
+/// The watchers of one key or range, and whether each needs `prev_kv`.
 type Watchers = BTreeMap<WatcherId, bool>;
 
-/// A part of a watcher's range that moves to another shard.
+/// The part of a watcher's range that moves to another shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatcherPiece {
-    /// The watcher.
     pub watcher: WatcherId,
-    /// The part of its range.
     pub range: KeyRange,
-    /// Whether it asks for `prev_kv`.
     pub prev_kv: bool,
 }
 
@@ -26,18 +23,16 @@ pub struct WatcherPiece {
 pub struct Registry {
     singles: BTreeMap<Vec<u8>, Watchers>,
     ranges: Intervals<Watchers>,
-    /// The ranges of each watcher: usually one, more after parts of it have moved. They do not overlap.
+    /// Each watcher's disjoint ranges. There is usually one, but range moves can split it.
     pieces: BTreeMap<WatcherId, Vec<KeyRange>>,
 }
 
 impl Registry {
-    /// Whether there is no watcher.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
 
-    /// The number of watchers.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.pieces.len()
@@ -57,15 +52,14 @@ impl Registry {
         self.pieces.entry(watcher).or_default().push(range);
     }
 
-    /// Removes a watcher with all its ranges, if it is here.
+    /// Removes a watcher and all its ranges, if present.
     pub fn remove(&mut self, watcher: WatcherId) {
         for range in self.pieces.remove(&watcher).unwrap_or_default() {
             self.unhook(watcher, &range);
         }
     }
 
-    /// Appends the watchers of `key`, each once, and whether it asks for `prev_kv`.
-    /// O(log watchers · (1 + found)).
+    /// Appends each watcher of `key` once, with its `prev_kv` flag. O(log watchers · (1 + found)).
     pub fn matching(&self, key: &[u8], out: &mut Vec<(WatcherId, bool)>) {
         let mut found = |watchers: &Watchers| out.extend(watchers.iter().map(|(w, p)| (*w, *p)));
         if let Some(watchers) = self.singles.get(key) {
@@ -74,7 +68,7 @@ impl Registry {
         self.ranges.holding(key, &mut found);
     }
 
-    /// Appends the watchers of any key in `range`, as [`Registry::matching`] does. A watcher can occur more than once.
+    /// Like [`Registry::matching`], for any key in `range`. A watcher may appear more than once.
     pub fn overlapping(&self, range: &KeyRange, out: &mut Vec<(WatcherId, bool)>) {
         let mut found = |watchers: &Watchers| out.extend(watchers.iter().map(|(w, p)| (*w, *p)));
         let singles = self.singles.range(range.start.clone()..);
@@ -82,7 +76,8 @@ impl Registry {
         self.ranges.overlapping(range, &mut |_, watchers| found(watchers));
     }
 
-    /// Removes all watchers from `range`, and returns them so that another shard can add them.
+    /// Removes `range` from all watchers, and returns the removed parts for another shard to
+    /// import.
     pub fn export(&mut self, range: &KeyRange) -> Vec<WatcherPiece> {
         let mut hit: Vec<(KeyRange, Watchers)> = Vec::new();
         if !range.is_empty() {
@@ -97,7 +92,7 @@ impl Registry {
         for (whole, watchers) in hit {
             let moving = whole.intersect(range).expect("the ranges overlap");
             for (watcher, prev_kv) in watchers {
-                self.take_piece(watcher, &whole);
+                self.remove_range(watcher, &whole);
                 let staying = outside(&whole, &moving);
                 staying.into_iter().for_each(|part| self.add(watcher, part, prev_kv));
                 exported.push(WatcherPiece { watcher, range: moving.clone(), prev_kv });
@@ -113,8 +108,8 @@ impl Registry {
         }
     }
 
-    /// Joins `range` with all adjacent ranges of the same watcher, which are removed. Otherwise a range that
-    /// moves often would be split into more and more pieces.
+    /// Merges `range` with the watcher's adjacent ranges, and removes those. Otherwise repeated
+    /// moves would fragment a range without bound.
     fn join(&mut self, watcher: WatcherId, mut range: KeyRange) -> KeyRange {
         loop {
             let pieces = self.pieces.get(&watcher).map_or(&[][..], Vec::as_slice);
@@ -124,7 +119,7 @@ impl Registry {
                     || range.end.as_ref() == Some(&other.start)
             };
             let Some(other) = pieces.iter().find(touches).cloned() else { return range };
-            self.take_piece(watcher, &other);
+            self.remove_range(watcher, &other);
             let end = match (range.end, other.end) {
                 (Some(a), Some(b)) => Some(a.max(b)),
                 _ => None,
@@ -133,8 +128,8 @@ impl Registry {
         }
     }
 
-    fn take_piece(&mut self, watcher: WatcherId, range: &KeyRange) {
-        let pieces = self.pieces.get_mut(&watcher).expect("each piece has its watcher");
+    fn remove_range(&mut self, watcher: WatcherId, range: &KeyRange) {
+        let pieces = self.pieces.get_mut(&watcher).expect("the watcher is registered");
         pieces.retain(|piece| piece != range);
         if pieces.is_empty() {
             self.pieces.remove(&watcher);
@@ -144,13 +139,13 @@ impl Registry {
 
     fn unhook(&mut self, watcher: WatcherId, range: &KeyRange) {
         if let Some(key) = range.as_single() {
-            let of_key = self.singles.get_mut(key).expect("each piece is found by its key");
+            let of_key = self.singles.get_mut(key).expect("the key is indexed");
             of_key.remove(&watcher);
             if of_key.is_empty() {
                 self.singles.remove(key);
             }
         } else {
-            let of_range = self.ranges.get_mut(range).expect("each piece is found by its range");
+            let of_range = self.ranges.get_mut(range).expect("the range is indexed");
             of_range.remove(&watcher);
             if of_range.is_empty() {
                 self.ranges.remove(range);
@@ -191,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_finds_its_watchers_and_those_of_ranges_around_it() {
+    fn a_key_matches_single_key_and_range_watchers() {
         let mut registry = Registry::default();
         registry.add(id(1), KeyRange::single(b"b"), true);
         registry.add(id(2), range(b"a", b"c"), false);
         registry.add(id(3), KeyRange::all(), false);
         registry.add(id(4), range(b"c", b"b"), false);
-        assert_eq!(registry.len(), 3, "an empty range is nobody's");
+        assert_eq!(registry.len(), 3, "an empty range is not registered");
         assert_eq!(who(&registry, b"b"), [(id(3), false), (id(1), true), (id(2), false)]);
         assert_eq!(who(&registry, b"c"), [(id(3), false)]);
         [1, 2, 3, 4].into_iter().for_each(|number| registry.remove(id(number)));
@@ -205,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_moves_to_and_fro_is_whole_again() {
+    fn a_range_that_moves_back_is_merged_again() {
         let (mut here, mut there) = (Registry::default(), Registry::default());
         here.add(id(1), range(b"a", b"z"), true);
         here.add(id(2), KeyRange::single(b"m"), false);
@@ -232,10 +227,10 @@ mod tests {
     }
 
     #[test]
-    fn two_shards_find_what_plain_lists_find() {
+    fn two_shards_match_a_linear_scan() {
         let mut random = Random::new(5);
         let mut next = |below| random.below(below);
-        // Keys of 0..24 belong to either shard; the model knows whole ranges only.
+        // Keys 0..24 belong to either shard. The model tracks only whole ranges.
         let mut shards = [Registry::default(), Registry::default()];
         let mut owner = [0_usize; 24];
         let mut model: BTreeMap<u64, (KeyRange, bool)> = BTreeMap::new();

@@ -12,7 +12,7 @@ use super::Event;
 use crate::keys::Revision;
 use crate::sizes::MESSAGE_BYTES_MAX;
 
-/// The buffer of a [`LargeResponse`] grows by copying up to about this size.
+/// A [`LargeResponse`]'s buffer grows by reallocation only up to about this size.
 const COPIED_BYTES_MAX: usize = 8 << 20;
 
 /// Tags of `WatchResponse`: header (1) length-delimited, watch_id (2) and fragment (7) varints.
@@ -20,12 +20,11 @@ const HEADER_TAG: u8 = 1 << 3 | 2;
 const WATCH_ID_TAG: u8 = 2 << 3;
 const FRAGMENT: [u8; 2] = [7 << 3, 1];
 
-/// Counts the memory of all responses with events, until the last clone of each is dropped.
+/// Tracks the memory of all event responses, each until its last clone is dropped.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ResponseMemory(Arc<AtomicUsize>);
 
 impl ResponseMemory {
-    /// Bytes in use now.
     pub(super) fn used(&self) -> usize {
         self.0.load(Relaxed)
     }
@@ -53,7 +52,7 @@ impl Drop for CountedBytes {
     }
 }
 
-/// An encoded response header, as a field of a response. It is used for many responses.
+/// A pre-encoded header field, reused for many responses.
 #[derive(Clone, Debug)]
 pub(super) struct Head {
     bytes: Vec<u8>,
@@ -75,7 +74,7 @@ impl Head {
             raft_term: term,
         };
         let mut bytes = vec![HEADER_TAG];
-        header.encode_length_delimited(&mut bytes).expect("a growing buffer takes everything");
+        header.encode_length_delimited(&mut bytes).expect("a Vec grows as needed");
         Head { bytes, memory: memory.clone() }
     }
 
@@ -83,7 +82,7 @@ impl Head {
     pub(super) fn control(&self, response: &pb::WatchResponse) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.bytes.len() + response.encoded_len());
         bytes.put_slice(&self.bytes);
-        response.encode(&mut bytes).expect("the buffer was made for it");
+        response.encode(&mut bytes).expect("the buffer has capacity");
         bytes.freeze()
     }
 
@@ -115,9 +114,9 @@ impl Head {
         self.memory.count(bytes)
     }
 
-    /// Encodes `events` as responses of about `bytes_wanted` bytes, each with whole revisions. With
-    /// `fragment_bytes`, a response of that length or more is split into shorter fragments, each with at least one
-    /// event.
+    /// Encodes `events` as responses of about `bytes_wanted` bytes that each hold whole revisions.
+    /// A response of `fragment_bytes` or more is split into smaller fragments of at least one event
+    /// each.
     pub(super) fn responses(
         &self,
         id: i64,
@@ -165,7 +164,7 @@ impl Head {
     }
 }
 
-/// The response for one large revision, or its fragments, encoded event by event.
+/// The response or fragments for one large revision, encoded incrementally.
 #[derive(Debug)]
 pub(super) struct LargeResponse {
     head: Head,
@@ -173,20 +172,20 @@ pub(super) struct LargeResponse {
     previous: bool,
     fragment_bytes: Option<usize>,
     fragments: Vec<BytesMut>,
-    /// The last message; empty until it has an event.
+    /// The message being built; empty until it has an event.
     last: BytesMut,
     /// The number of events in all messages.
     pub(super) events: u64,
 }
 
 impl LargeResponse {
-    /// The parameters are those of [`Head::responses`].
+    /// See [`Head::responses`] for the parameters.
     pub(super) fn new(head: Head, id: i64, previous: bool, fragment_bytes: Option<usize>) -> Self {
         let (fragments, last) = (Vec::new(), BytesMut::new());
         LargeResponse { head, id, previous, fragment_bytes, fragments, last, events: 0 }
     }
 
-    /// Appends an event. Returns false if the message would exceed the limit of gRPC.
+    /// Appends an event. Returns false if the message would exceed gRPC's size limit.
     pub(super) fn push(&mut self, event: &Event) -> bool {
         let more = event.field_len(self.previous);
         let is_full = |limit| self.last.len() + FRAGMENT.len() + more >= limit;
@@ -206,8 +205,9 @@ impl LargeResponse {
         fits
     }
 
-    /// Growing a buffer copies it in one turn, which took half a second for 128 MiB. So a large message gets the address
-    /// space for the largest one, if the system allows that. Only the pages that are written use memory.
+    /// Growing a buffer copies it within one turn, which took half a second at 128 MiB. A large
+    /// message therefore reserves address space for the maximum size, if the system allows it. Only
+    /// pages that are written use memory.
     fn reserve(&mut self, more: usize) {
         let (len, mut largest) = (self.last.len() + more, Vec::new());
         if len > self.last.capacity().max(COPIED_BYTES_MAX)
@@ -219,7 +219,7 @@ impl LargeResponse {
         }
     }
 
-    /// The messages in their order; none if there is no event.
+    /// The messages in order; none if there were no events.
     pub(super) fn finish(self) -> impl Iterator<Item = Bytes> {
         let LargeResponse { head, fragments, last, .. } = self;
         let all = fragments.into_iter().chain((!last.is_empty()).then_some(last));

@@ -1,7 +1,7 @@
-//! A table whose entries are found by their index, or by a number that can be replaced: each entry has one
-//! current number, and its earlier numbers are not found any more.
+//! A generational slab. An entry can be looked up by its index, or by its number, which combines
+//! the index with a generation. Renumbering an entry invalidates its earlier numbers.
 
-/// The low bits of a number are the index; the others count the numbers of that index.
+/// A number's low bits are the index, and the rest is the generation.
 const INDEX_BITS: u32 = 24;
 
 #[derive(Debug)]
@@ -36,19 +36,18 @@ impl<T> NumberedSlots<T> {
         index
     }
 
-    /// Gives the entry at `index` a new number, and returns it. The old number is not found any more.
+    /// Gives the entry at `index` a new number, invalidating the old one.
     pub(super) fn renumber(&mut self, index: usize) -> u64 {
         let slot = &mut self.slots[index];
         slot.count += 1;
         slot.count << INDEX_BITS | index as u64
     }
 
-    /// The current number of the entry at `index`.
     pub(super) fn number(&self, index: usize) -> u64 {
         self.slots[index].count << INDEX_BITS | index as u64
     }
 
-    /// The index of the entry whose current number this is.
+    /// The entry's index, or `None` if `number` is stale.
     #[inline]
     pub(super) fn find(&self, number: u64) -> Option<usize> {
         let index = (number & ((1 << INDEX_BITS) - 1)) as usize;
@@ -59,24 +58,23 @@ impl<T> NumberedSlots<T> {
     /// The entry at `index`, which must exist.
     #[inline]
     pub(super) fn at(&mut self, index: usize) -> &mut T {
-        self.slots[index].entry.as_mut().expect("an index is kept no longer than its entry")
+        self.slots[index].entry.as_mut().expect("stale index")
     }
 
     pub(super) fn get(&self, index: usize) -> &T {
-        self.slots[index].entry.as_ref().expect("an index is kept no longer than its entry")
+        self.slots[index].entry.as_ref().expect("stale index")
     }
 
-    /// Removes the entry at `index`.
     pub(super) fn remove(&mut self, index: usize) -> T {
         self.free.push(index);
-        self.slots[index].entry.take().expect("an index is kept no longer than its entry")
+        self.slots[index].entry.take().expect("stale index")
     }
 
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// All entries, by index.
+    /// All entries, in index order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
         self.slots.iter().filter_map(|slot| slot.entry.as_ref())
     }
@@ -87,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_number_finds_nobody() {
+    fn a_stale_number_is_not_found() {
         let mut slots = NumberedSlots::default();
         let a = slots.insert('a');
         let first = slots.renumber(a);
@@ -98,7 +96,7 @@ mod tests {
         assert_eq!(slots.remove(a), 'a');
         assert_eq!(slots.find(second), None);
         let b = slots.insert('b');
-        assert_eq!(b, a, "indexes are used again");
+        assert_eq!(b, a, "indexes are reused");
         assert_eq!(slots.find(second), None, "numbers are not");
         let third = slots.renumber(b);
         assert_eq!(slots.find(third).map(|index| *slots.at(index)), Some('b'));

@@ -1,4 +1,4 @@
-//! The state of one watcher, and of one stream. The [hub](super::hub) changes it.
+//! The state of a watcher and of a stream, both managed by the [hub](super::hub).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -23,52 +23,52 @@ impl WatchOptions {
         event.is_placeholder() || if event.delete { self.deletes } else { self.puts }
     }
 
-    /// Whether the event lacks something that the watcher needs, which must then be read from the history.
+    /// Whether the event is missing data that the watcher must then read from the history.
     pub(super) fn misses(self, event: &Event) -> bool {
         event.is_placeholder() || self.previous && event.lacks_previous
     }
 }
 
-/// How a watcher gets its events now.
+/// How a watcher currently gets its events.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// The watcher waits until it can read history, and its client may have more responses.
+    /// Waiting for a history read slot, and for its client to be within its memory share.
     Queued,
-    /// Too many bytes wait in its stream: it continues when the client has read some of them.
+    /// Its stream has too many unread bytes. Resumes when the client has read some.
     Stalled,
-    /// It reads history. When that is complete up to `until`, it registers.
+    /// Reading history. Registers once it has caught up to `until`.
     Reading { until: Revision },
-    /// It registers with the shards. Their events are held until all of them have answered.
+    /// Registering with the shards. Their events are buffered until all of them have replied.
     Registering { held: Vec<Event>, held_bytes: usize },
-    /// Above the watermark, the shards have too many events to register it. It continues when the watermark has reached
-    /// its next revision.
+    /// The shards have too many events above the watermark to register it. Resumes when the
+    /// watermark reaches its next revision.
     Ahead,
-    /// The shards send every event to the watcher.
+    /// Registered: the shards send it every event.
     Live,
-    /// The history that it needs is compacted, as a shard has reported. This core does not know the revision of
-    /// the compaction yet.
+    /// A shard reported its history as compacted, but this core does not know the compaction
+    /// revision yet.
     Compacted,
-    /// Its client was told that its history is compacted. As in etcd, it counts as a watcher of the stream and
-    /// keeps its id until the client cancels it.
+    /// The client was told that its history is compacted. As in etcd, it stays in the stream and
+    /// keeps its ID until the client cancels it.
     Ended,
 }
 
-/// One watcher.
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub(super) stream: StreamId,
-    /// The watch id that the client sees.
+    /// The client-visible watch ID.
     pub(super) id: i64,
     pub(super) range: KeyRange,
     pub(super) wants: WatchOptions,
-    /// The `start_revision` of the request; zero for "from now on".
+    /// The request's `start_revision`; zero means "from now on".
     pub(super) start: Revision,
-    /// All events before this revision were sent. In phase `Live` it is raised only when an event is sent.
+    /// All events before this revision have been sent. In phase `Live` it advances only when an
+    /// event is sent.
     pub(super) next: Revision,
     pub(super) phase: Phase,
     /// No event was sent since the last check for progress notifications.
     pub(super) quiet: bool,
-    /// Only used inside `release`: indexes of the events that it gets.
+    /// Scratch space for `release`: the indexes of this watcher's events.
     pub(super) batch: Vec<u32>,
 }
 
@@ -78,12 +78,12 @@ impl Watcher {
         matches!(self.phase, Phase::Live).then_some(self.next)
     }
 
-    /// Whether it is not live yet, but will be.
+    /// Whether it is still catching up.
     pub(super) fn is_slow(&self) -> bool {
         !matches!(self.phase, Phase::Live | Phase::Ended)
     }
 
-    /// Whether it will never get all events up to `w`: it has ended, or begins after `w`.
+    /// Whether it cannot be synced to `w`, because it was canceled or starts after `w`.
     pub(super) fn is_beyond(&self, w: Revision) -> bool {
         matches!(self.phase, Phase::Ended) || self.start > w
     }
@@ -94,32 +94,31 @@ impl Watcher {
     }
 }
 
-/// One client's stream.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
-    /// The client, if it was identified with its last request for a watcher.
+    /// The caller, if its last create request was authenticated.
     pub(super) by: Option<Principal>,
-    /// Indexes of its watchers, by watch id.
+    /// Watcher indexes by watch ID.
     pub(super) watchers: BTreeMap<i64, usize>,
     pub(super) next_id: i64,
-    /// Bytes of responses that the client has not received yet.
+    /// Response bytes that the client has not received yet.
     pub(super) waiting_bytes: usize,
-    /// The same of all streams of the client.
+    /// The account shared by all of the client's streams.
     pub(super) unread: Rc<Unread>,
     pub(super) stalled: BTreeSet<usize>,
-    /// Requests that came while too many bytes waited, and whose they are.
+    /// Requests and authentication results deferred by backpressure.
     pub(super) later: VecDeque<WatchInput>,
     pub(super) progress_due_ms: u64,
 }
 
 impl Stream {
-    /// Responses are sent.
+    /// Accounts for responses queued for sending.
     pub(super) fn add(&mut self, bytes: usize) {
         self.waiting_bytes += bytes;
         self.unread.add(bytes);
     }
 
-    /// The client has received responses.
+    /// Accounts for responses that the client has received.
     pub(super) fn received(&mut self, bytes: usize) {
         let bytes = bytes.min(self.waiting_bytes);
         self.waiting_bytes -= bytes;

@@ -1,7 +1,8 @@
-//! Reads a large revision for a watcher over many turns (R16).
+//! Assembles a watcher's response for a large revision over many turns (R16).
 //!
-//! Clients get a revision in one response, or in fragments with no other response between them. So nothing is sent until
-//! the whole revision is encoded. That can take much memory, so a core does it for one watcher at a time.
+//! A client gets a revision in one response, or in fragments with nothing in between, so nothing is
+//! sent until the whole revision is encoded. That can take a lot of memory, so a core does it for
+//! one watcher at a time.
 
 use super::super::response::LargeResponse;
 use super::super::watcher::Phase;
@@ -9,16 +10,17 @@ use super::super::{Event, TOO_LARGE, WatcherId};
 use super::{Action, Hub, send};
 use crate::sizes;
 
-/// A partly encoded revision. Its watcher always has a read in progress.
+/// A partially encoded revision. Its watcher always has a read in flight.
 #[derive(Debug)]
 pub(super) struct Assembly {
-    /// The number of the watcher.
+    /// The watcher number.
     number: u64,
     response: LargeResponse,
 }
 
 impl Hub {
-    /// A read has stopped before sub-revision `next_sub` of the revision with which it began. Keeps the events and reads on.
+    /// Handles a read that stopped at sub-revision `next_sub` of the revision it started in:
+    /// buffers the events and reads on.
     pub(super) fn assemble(
         &mut self,
         watcher: WatcherId,
@@ -49,7 +51,7 @@ impl Hub {
         out.push(self.read_from(index, next_sub));
     }
 
-    /// Sends a large revision, whose last events are the first ones of `events`.
+    /// Completes and sends a large revision. `events` starts with its remaining events.
     pub(super) fn complete(
         &mut self,
         index: usize,
@@ -72,13 +74,13 @@ impl Hub {
         Ok(())
     }
 
-    /// A read for `watcher` has finished. Returns its partly encoded revision, if it has one.
+    /// Finishes a read for `watcher`, and returns its partially encoded revision, if any.
     pub(super) fn end_read(&mut self, watcher: WatcherId) -> Option<Assembly> {
         self.reads.remove(&watcher.number);
         self.assembly.take_if(|assembly| assembly.number == watcher.number)
     }
 
-    /// If no large revision is being read, queues the next watcher that waits for that.
+    /// Queues the next waiting watcher, unless a large revision is being read.
     pub(super) fn queue_next_assembly(&mut self) {
         while self.assembly.is_none()
             && let Some(number) = self.awaiting_assembly.pop_front()

@@ -1,5 +1,5 @@
-//! How a watcher becomes live: it reads history in chunks, and then registers with the shards. If its
-//! client is too slow, it is unregistered and begins again.
+//! Watcher catch-up. A watcher reads history in chunks, then registers with the shards and becomes
+//! live. If its client is too slow, it is unregistered and starts over.
 
 use super::super::watcher::{Phase, Watcher};
 use super::super::{Event, WatcherId};
@@ -7,16 +7,17 @@ use super::{Action, Hub, pb, send};
 use crate::keys::Revision;
 use crate::mvcc::Position;
 
-/// Running reads that can return much data. This and the size of a read limit the memory for history.
+/// Limit on concurrent large reads. Together with the read size, it bounds the memory used for
+/// history.
 const READS_MAX: usize = 16;
 
-/// If a registering watcher holds more events than this, it reads history instead.
+/// A registering watcher that buffers more than this falls back to reading history.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
 impl Hub {
-    /// Answers [`Action::History`]: all events from the requested position to before `next`, in the order of their
-    /// positions. They are not above the watermark. Events from `next` on are incomplete, because only some
-    /// shards have returned them; they are ignored and read again later.
+    /// Handles the reply to [`Action::History`]: all events from the requested position up to but
+    /// excluding `next`, in position order and not above the watermark. Events at or after `next`
+    /// came from only some shards, so they are dropped and read again later.
     pub fn history(
         &mut self,
         watcher: WatcherId,
@@ -47,8 +48,9 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Answers [`Action::Register`]: every shard has added the watcher. `events` are those that the shards had
-    /// from the requested revision on. [`Hub::matched`] gets all later ones, some of them before this call.
+    /// Handles a successful [`Action::Register`]: every shard has added the watcher. `events` are
+    /// those that the shards already had from the requested revision on. All later ones go to
+    /// [`Hub::matched`], possibly before this call.
     pub fn registered(&mut self, watcher: WatcherId, events: Vec<Event>, out: &mut Vec<Action>) {
         self.reads.remove(&watcher.number);
         let Some(index) = self.watchers.find(watcher.number) else {
@@ -58,7 +60,7 @@ impl Hub {
         let entry = self.watchers.at(index);
         let Phase::Registering { held, .. } = std::mem::replace(&mut entry.phase, Phase::Live)
         else {
-            unreachable!("a watcher that leaves this phase gets a new number")
+            unreachable!("a watcher that leaves this phase is renumbered")
         };
         self.pins.release(index);
         let w = self.w;
@@ -72,7 +74,7 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Answers [`Action::Register`]: a shard has too many events to return at once.
+    /// Handles a failed [`Action::Register`]: a shard has too many events to return in one reply.
     pub fn too_far(&mut self, watcher: WatcherId, out: &mut Vec<Action>) {
         self.reads.remove(&watcher.number);
         // Other shards may have added it.
@@ -80,8 +82,9 @@ impl Hub {
         if let Some(index) = self.watchers.find(watcher.number) {
             let next = self.watchers.at(index).next;
             if next > self.w {
-                // History has nothing for it yet, so it would ask the shards again at once. The watermark does not move
-                // during a turn, so the turn would never end.
+                // The history has nothing for it yet, so it would retry the registration
+                // immediately. The watermark does not move during a turn, so that would loop
+                // forever.
                 let number = self.watchers.renumber(index);
                 self.watchers.at(index).phase = Phase::Ahead;
                 self.awaiting_watermark.push((next, number));
@@ -92,7 +95,7 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Continues the watchers whose next revision the watermark has reached.
+    /// Resumes the watchers whose next revision the watermark has reached.
     pub(super) fn continue_reached(&mut self, out: &mut Vec<Action>) {
         let w = self.w;
         let reached = self.awaiting_watermark.extract_if(.., |(next, _)| *next <= w);
@@ -104,8 +107,9 @@ impl Hub {
         }
     }
 
-    /// Answers [`Action::Register`] and [`Action::History`]: a shard says that the requested revision is
-    /// compacted. `compacted` is the last compaction that this core knows, which may be an older one.
+    /// Handles a failed [`Action::Register`] or [`Action::History`]: a shard reports that the
+    /// requested revision is compacted. `compacted` is the last compaction known to this core,
+    /// which may lag behind the shard's.
     pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
         self.end_read(watcher);
         self.note_compaction(compacted, out);
@@ -126,8 +130,8 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Answers [`Action::Register`] and [`Action::History`]: some of the history is damaged, so the watcher is
-    /// canceled with `reason`.
+    /// Handles a failed [`Action::Register`] or [`Action::History`]: part of the history is
+    /// corrupt. Cancels the watcher with `reason`.
     pub fn unreadable(&mut self, watcher: WatcherId, reason: &str, out: &mut Vec<Action>) {
         self.end_read(watcher);
         let index = self.watchers.find(watcher.number);
@@ -146,7 +150,8 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Notes the last compaction that this core knows. If it is a new one, watchers in phase `Compacted` continue.
+    /// Records the last compaction known to this core. A new one resumes the watchers in phase
+    /// `Compacted`.
     pub(super) fn note_compaction(&mut self, compacted: Revision, out: &mut Vec<Action>) {
         if compacted <= self.compacted {
             return;
@@ -159,7 +164,8 @@ impl Hub {
         }
     }
 
-    /// Registers a watcher with the shards. `is_large` says that the answer can contain many events.
+    /// Registers a watcher with the shards. `is_large` means that the reply may contain many
+    /// events.
     pub(super) fn register(&mut self, index: usize, is_large: bool, out: &mut Vec<Action>) {
         let number = self.watchers.renumber(index);
         if is_large {
@@ -177,7 +183,7 @@ impl Hub {
         });
     }
 
-    /// Holds an event until the watcher is registered.
+    /// Buffers an event until the watcher is registered.
     pub(super) fn hold(&mut self, index: usize, event: &Event, out: &mut Vec<Action>) {
         let watcher = self.watchers.at(index);
         let is_incomplete = watcher.wants.misses(event);
@@ -187,7 +193,8 @@ impl Hub {
         *held_bytes += event.bytes();
         held.push(event.clone());
         if *held_bytes > HELD_BYTES_MAX || is_incomplete {
-            // The watcher gets a new number, so the answer to the registration will unregister the old one.
+            // Queueing renumbers the watcher, so the reply to the stale registration will
+            // unregister it.
             self.pins.acquire(index);
             self.queue(index, out);
         }
@@ -202,7 +209,7 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Starts queued reads until [`READS_MAX`] are running, or no client may have more responses.
+    /// Starts queued reads until [`READS_MAX`] are in flight or no client has memory left.
     pub(super) fn start_reads(&mut self, out: &mut Vec<Action>) {
         self.queue_next_assembly();
         while self.reads.len() < READS_MAX
@@ -231,7 +238,7 @@ impl Hub {
         out.push(self.read_from(index, 0));
     }
 
-    /// The read of the history from a sub-revision of the watcher's next revision.
+    /// Builds a history read that starts at sub-revision `sub` of the watcher's next revision.
     pub(super) fn read_from(&self, index: usize, sub: u32) -> Action {
         let Watcher { range, next, wants, .. } = self.watchers.get(index);
         Action::History {
@@ -244,7 +251,8 @@ impl Hub {
         }
     }
 
-    /// Unregisters a live watcher whose client reads too slowly. It has not been sent the event at `next`.
+    /// Unregisters a live watcher whose client reads too slowly. `next` is the first revision not
+    /// sent.
     pub(super) fn stall(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
         let number = self.watchers.number(index);
         out.push(Action::Unregister { watcher: self.name(number) });
@@ -256,8 +264,8 @@ impl Hub {
         stream.stalled.insert(index);
     }
 
-    /// Unregisters a live watcher, which reads the events from `next` on from the history: because those of the shards
-    /// lack something, or because its client may not have them now.
+    /// Unregisters a live watcher and has it read the history from `next`, because the shards'
+    /// events are incomplete or its client is over its memory share.
     pub(super) fn read_again(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
         out.push(Action::Unregister { watcher: self.name(self.watchers.number(index)) });
         self.watchers.at(index).next = next;
@@ -265,21 +273,21 @@ impl Hub {
         self.queue(index, out);
     }
 
-    /// Ends a watcher whose next revision is compacted. As in etcd, the response has no header revision and no
-    /// reason.
+    /// Cancels a watcher whose next revision is compacted. As in etcd, the response has no header
+    /// revision and no reason.
     fn cancel_compacted(&mut self, index: usize, out: &mut Vec<Action>) {
         self.watchers.renumber(index);
         let entry = self.watchers.at(index);
         entry.phase = Phase::Ended;
         self.pins.release(index);
-        // As long as the stream has this watcher, a progress request cannot be answered.
+        // Progress requests get no response while the stream has this watcher.
         self.asking.remove(&entry.stream);
         let compact_revision = self.compacted.0;
         let why = pb::WatchResponse { compact_revision, ..pb::WatchResponse::default() };
         self.send_end(index, why, out);
     }
 
-    /// Sends the client the response that cancels a watcher.
+    /// Sends the response that cancels a watcher.
     pub(super) fn send_end(&mut self, index: usize, why: pb::WatchResponse, out: &mut Vec<Action>) {
         let &mut Watcher { stream, id: watch_id, .. } = self.watchers.at(index);
         let canceled = pb::WatchResponse { watch_id, canceled: true, ..why };

@@ -1,25 +1,28 @@
-//! A live watcher reads a large revision from the history (R16), although it has not been slow. A compaction right after a
-//! large deletion is common, and must not cancel it. So the history stays pinned until the watcher is live again.
+//! Pins the history for live watchers that must read a large revision from it (R16).
+//!
+//! Such a watcher has not been slow, so a compaction must not cancel it, and compacting right after
+//! a large deletion is common. The history stays pinned until the watcher is live again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::keys::Revision;
 
-/// Garbage collection keeps the history from this revision on while a clone exists.
+/// While a clone exists, garbage collection keeps the history from this revision on.
 pub(super) type Pin = Arc<Revision>;
 
-/// A watcher that is not live again after this time is slow, and a compaction cancels it.
+/// Pin timeout. A watcher that is not live again by then counts as slow, and a compaction can
+/// cancel it.
 const PINNED_MS: u64 = 60_000;
 
-/// The time between two searches for such watchers.
+/// How often to check for expired pins.
 const CHECK_INTERVAL_MS: u64 = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct HistoryPins {
     /// The revision before each large revision whose placeholder is pending.
     pending: Vec<Pin>,
-    /// By the index of the watcher: its pin, and when that expires.
+    /// Each watcher's pin and its expiry time, by watcher index.
     watchers: BTreeMap<usize, (Pin, u64)>,
     checked_ms: u64,
 }
@@ -34,7 +37,7 @@ impl HistoryPins {
         self.pending.retain(|pin| is_pending(pin.next()));
     }
 
-    /// A watcher must read events from the history that the shards have not sent.
+    /// Pins the history for a watcher that must read events which the shards did not send.
     pub(super) fn acquire(&mut self, index: usize) {
         if let Some(pin) = self.pending.iter().min() {
             self.watchers.entry(index).or_insert((Arc::clone(pin), self.checked_ms + PINNED_MS));

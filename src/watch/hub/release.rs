@@ -1,4 +1,5 @@
-//! Sends events of live watchers when the watermark reaches them, and progress notifications.
+//! Sends live watchers their events once the watermark reaches them, and sends progress
+//! notifications.
 
 use std::ops::Range;
 
@@ -11,22 +12,22 @@ use super::{Action, Hub, NOBODY, Now, pb, send};
 use crate::keys::Revision;
 use crate::sizes;
 
-/// About how long a response of several revisions is: clients often accept 4 MiB at most, and only a single
-/// revision can be longer than that.
+/// Target size of a multi-revision response. Clients often accept at most 4 MiB, and only a single
+/// revision may exceed that.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// How many watchers are checked per millisecond, on average, to answer progress requests. A client can have
-/// any number of watchers, and one of them can delay the answer for ever.
-const LOOKED_AT_PER_MS: usize = 2048;
+/// Average rate limit on the watchers checked for progress requests. A client can have any number
+/// of watchers, and a single one can delay the response indefinitely.
+const CHECKS_PER_MS: usize = 2048;
 
-/// The responses of the previous watcher. The next watcher often gets the same bytes, since many clients
-/// watch the same keys with the same watch id, each on its own stream.
+/// The previous watcher's responses, kept for reuse. Many clients watch the same keys with the same
+/// watch ID on separate streams, so the next watcher often gets identical bytes.
 struct LastSent<'a> {
     id: i64,
     wants: WatchOptions,
     batch: Vec<u32>,
     events: Vec<&'a Event>,
-    /// Indexes of its responses in the list of actions.
+    /// Indexes of its responses in the action list.
     responses: Range<usize>,
 }
 
@@ -50,7 +51,8 @@ impl Hub {
         known.watchers.extend_from_slice(watchers);
     }
 
-    /// Sends all events up to `now.watermark`, which must have been added before, and progress notifications.
+    /// Sends all events up to `now.watermark`, which must already have been added, and any due
+    /// progress notifications.
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
         self.w = self.w.max(now.watermark);
         self.pins.expire(now.now_ms);
@@ -67,7 +69,7 @@ impl Hub {
             self.progress_notify(stream, now.now_ms, out);
         }
         if !self.asking.is_empty() && self.look_due_ms <= now.now_ms {
-            self.answer_progress(now.now_ms, out);
+            self.serve_progress_requests(now.now_ms, out);
         }
     }
 
@@ -75,16 +77,16 @@ impl Hub {
     #[must_use]
     pub fn awaits(&self) -> Option<Revision> {
         let event = self.pending.first_key_value().map(|(at, _)| at.0);
-        let asked = self.progress_at.filter(|at| *at > self.w && !self.asking.is_empty());
+        let progress = self.progress_at.filter(|at| *at > self.w && !self.asking.is_empty());
         let awaited = self.awaiting_watermark.iter().map(|(next, _)| *next);
-        event.into_iter().chain(asked).chain(awaited).min()
+        event.into_iter().chain(progress).chain(awaited).min()
     }
 
-    /// Removes events above `w`: they are void, because their epoch has ended (R6).
+    /// Drops events above `w`, which are void because their epoch has ended (R6).
     pub fn drop_above(&mut self, w: Revision) {
         self.pending.split_off(&(w.next(), 0));
         self.pins.retain(|revision| revision <= w);
-        // The shards have removed theirs, too. So these watchers can register.
+        // The shards have dropped theirs too, so these watchers can now register.
         self.awaiting_watermark.iter_mut().for_each(|(next, _)| *next = w);
     }
 
@@ -116,12 +118,12 @@ impl Hub {
             events.push(event);
         }
         self.send_batches(&events, &touched, out);
-        // These watchers were removed after the shard had sent the event. Or a shard still has them, because
-        // their range was moving when they were unregistered.
+        // These watchers were removed after the shard sent the event, or a shard still has them
+        // because their range was moving when they were unregistered.
         unknown.sort_unstable();
         unknown.dedup();
-        let names = unknown.into_iter().map(|number| self.name(number));
-        out.extend(names.map(|watcher| Action::Unregister { watcher }));
+        let ids = unknown.into_iter().map(|number| self.name(number));
+        out.extend(ids.map(|watcher| Action::Unregister { watcher }));
     }
 
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
@@ -176,7 +178,7 @@ impl Hub {
         }
     }
 
-    /// Sends events to one watcher, except those that it has already or that its filters exclude.
+    /// Sends events to one watcher, skipping those that it already has or filters out.
     pub(super) fn send_events(
         &mut self,
         index: usize,
@@ -201,7 +203,7 @@ impl Hub {
         });
     }
 
-    /// Sends progress notifications to the watchers of a stream that ask for them and got no event lately.
+    /// Sends progress notifications to the stream's idle watchers that requested them.
     fn progress_notify(&mut self, id: StreamId, now_ms: u64, out: &mut Vec<Action>) {
         let period_ms = self.progress_period_ms(id);
         let stream = self.streams.get_mut(&id).expect("closing a stream removes its due time");
@@ -211,31 +213,31 @@ impl Hub {
         if stream.waiting_bytes > self.config.waiting_bytes_max {
             return;
         }
-        let mut told = Vec::new();
+        let mut notified = Vec::new();
         for (&watch_id, &index) in &stream.watchers {
             let watcher = self.watchers.at(index);
             if watcher.wants.progress && watcher.quiet && watcher.is_synced(self.w) {
-                told.push(watch_id);
+                notified.push(watch_id);
             }
             watcher.quiet = true;
         }
-        for watch_id in told {
+        for watch_id in notified {
             self.send_progress(id, watch_id, out);
         }
     }
 
-    /// Answers the progress requests of all streams whose watchers have got all events.
-    fn answer_progress(&mut self, now_ms: u64, out: &mut Vec<Action>) {
-        let mut looked_at = 0;
+    /// Responds to the progress requests of streams whose watchers are all synced.
+    fn serve_progress_requests(&mut self, now_ms: u64, out: &mut Vec<Action>) {
+        let mut checked = 0;
         self.progress_at = None;
         for id in self.asking.clone() {
             let count = self.streams[&id].watchers.len();
-            looked_at += count;
+            checked += count;
             let synced_at = self.synced_at(id);
             let mut watchers = self.streams[&id].watchers.values();
             if count == 0 || watchers.any(|&at| self.watchers.get(at).is_beyond(self.w)) {
-                // As in etcd, there is no answer if the stream has no watcher, or if one of them has ended or begins at a
-                // future revision.
+                // As in etcd, there is no response if the stream has no watchers, or if one was
+                // canceled by a compaction or starts at a future revision.
                 self.asking.remove(&id);
             } else if synced_at.is_some_and(|at| at <= self.w) {
                 self.asking.remove(&id);
@@ -244,10 +246,11 @@ impl Hub {
                 self.progress_at = self.progress_at.into_iter().chain(synced_at).min();
             }
         }
-        self.look_due_ms = now_ms + (looked_at / LOOKED_AT_PER_MS) as u64;
+        self.look_due_ms = now_ms + (checked / CHECKS_PER_MS) as u64;
     }
 
-    /// The lowest watermark at which all watchers of a stream have got all events; `None` if one is not live.
+    /// The lowest watermark at which all of a stream's watchers are synced, or `None` if one is not
+    /// live.
     fn synced_at(&self, id: StreamId) -> Option<Revision> {
         let watchers = self.streams.get(&id)?.watchers.values();
         watchers
@@ -262,7 +265,7 @@ impl Hub {
 }
 
 impl LastSent<'_> {
-    /// For the first watcher.
+    /// The initial state, before the first watcher.
     fn nothing(wants: WatchOptions) -> Self {
         LastSent { id: NOBODY, wants, batch: Vec::new(), events: Vec::new(), responses: 0..0 }
     }

@@ -1,10 +1,10 @@
-//! Random test of one hub with three shards and several clients, some of which read slowly or not at all.
-//! The model is a list of all changes.
+//! Randomized test of one hub with three shards and several clients, some of which read slowly or
+//! not at all. The model is a list of all changes.
 //!
-//! A shard installs its part of a revision some time after the revision was taken, and its messages
-//! reach the hub some time after that. The watermark follows what all shards have installed, with a
-//! delay. Keys move between shards. Each watcher must receive a prefix of its events in the list: in
-//! order, each event once, whole revisions, with the right `prev_kv`. At the end it must have all of them.
+//! A shard applies its part of a revision after a random delay, and its messages reach the hub
+//! after another. The watermark trails what all shards have applied, and keys move between shards.
+//! Each watcher must always have received a prefix of its events: in order, exactly once, in whole
+//! revisions and with the right `prev_kv`. At the end it must have all of them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,7 +21,6 @@ const SHARDS: usize = 3;
 const KEYS: u8 = 12;
 const STREAMS: u64 = 4;
 
-/// One change in the list.
 #[derive(Clone, PartialEq, Debug)]
 struct Change {
     revision: i64,
@@ -29,7 +28,7 @@ struct Change {
     key: u8,
     /// `None` is a deletion.
     value: Option<Vec<u8>>,
-    /// Index in the list of the live version that it replaced.
+    /// List index of the live version that it replaced.
     before: Option<usize>,
 }
 
@@ -51,7 +50,7 @@ fn event(all: &[Change], at: usize, prev_kv: bool) -> Event {
     let before = change.before.filter(|_| prev_kv).map(|before| view(&all[before], &key));
     match change.value {
         Some(_) => {
-            // Only a key that existed before the revision has a value before it.
+            // Only a key that existed before this revision has a previous value.
             let create = Revision(if change.before.is_some() { 1 } else { change.revision });
             Event::put(&VersionRef { create, ..view(change, &key) }, before.as_ref())
         }
@@ -85,9 +84,9 @@ enum Part {
 #[derive(Default)]
 struct Shard {
     registry: Registry,
-    /// Indexes of changes to install, ascending.
+    /// Indexes of the changes still to apply, ascending.
     due: VecDeque<usize>,
-    /// Indexes of installed changes.
+    /// Indexes of the applied changes.
     installed: Vec<usize>,
     compacted: i64,
     inbox: VecDeque<ToShard>,
@@ -116,19 +115,19 @@ struct Watching {
 struct Client {
     open: bool,
     queue: VecDeque<Bytes>,
-    /// Requests without a `created` response yet.
+    /// Create requests that have no `created` response yet.
     asked: VecDeque<pb::WatchCreateRequest>,
     watching: BTreeMap<i64, Watching>,
-    /// Ids of watchers that ended by a compaction and that the client has not canceled yet.
+    /// IDs of compacted watchers that the client has not canceled yet.
     ended: BTreeSet<i64>,
-    /// All ids that the client has canceled.
+    /// All IDs that the client has canceled.
     canceled: BTreeSet<i64>,
 }
 
 struct World {
     random: Random,
     all: Vec<Change>,
-    /// Index of the newest version of each key.
+    /// Index of each key's latest version.
     newest: BTreeMap<u8, usize>,
     counter: i64,
     w: i64,
@@ -182,7 +181,7 @@ impl World {
         }
     }
 
-    /// A transaction on one to three keys takes the next revision.
+    /// Writes one to three keys at the next revision.
     fn write(&mut self) {
         self.counter += 1;
         let mut keys: Vec<u8> =
@@ -212,13 +211,13 @@ impl World {
             let matched = Matched { event: event(&self.all, at, prev_kv), watchers };
             self.to_hub[shard].push_back(ToHub::Events(matched));
         }
-        // Changes of a key that moved here may be newer.
+        // A key that moved here may have brought newer changes.
         let installed = &mut self.shards[shard].installed;
         let place = installed.partition_point(|other| *other < at);
         installed.insert(place, at);
     }
 
-    /// Raises the watermark, at most to the revision up to which all shards have installed everything.
+    /// Advances the watermark, at most to the revision that all shards have fully applied.
     fn publish(&mut self) {
         let due = self.shards.iter().filter_map(|shard| shard.due.front());
         let covered = due.map(|at| self.all[*at].revision - 1).min().unwrap_or(self.counter);
@@ -277,12 +276,13 @@ impl World {
         Part::Events(events, until)
     }
 
-    /// Moves a key with its history and watchers to another shard, if none of its changes is in flight.
+    /// Moves a key with its history and watchers to another shard, if none of its changes is in
+    /// flight.
     fn move_key(&mut self) {
         let key = self.random.below(KEYS.into()) as u8;
         let (from, to) = (self.owner[usize::from(key)], self.random.below(SHARDS as u64) as usize);
         let in_flight = self.shards[from].due.iter().any(|at| self.all[*at].key == key);
-        // In the engine, reads of a key that moves are repeated. Here the move waits for the reads.
+        // The engine retries reads of a moving key. Here the move waits for the reads instead.
         let busy = self.shards.iter().any(|shard| !shard.inbox.is_empty());
         if in_flight || busy || from == to {
             return;
@@ -299,7 +299,7 @@ impl World {
         self.shards[to].installed.sort_unstable();
     }
 
-    /// Sometimes compacts. Shards and hub learn of it later, in any order.
+    /// Occasionally compacts. The shards and the hub learn of it later, in any order.
     fn compact(&mut self) {
         if self.random.one_in(8) {
             self.compacted += self.random.below((self.w - self.compacted + 1) as u64) as i64 / 2;
@@ -316,7 +316,7 @@ impl World {
 
     /// One turn of the hub's core.
     fn turn(&mut self, now_ms: u64) {
-        // Loaded before the queues are drained (R11). More can be written in between.
+        // Loaded before the queues are drained (R11). More writes can happen in between.
         let w = self.w;
         if self.random.one_in(2) {
             self.write();
@@ -335,7 +335,7 @@ impl World {
         self.carry_out(&mut out, w);
     }
 
-    /// Passes the messages of the shards to the hub.
+    /// Delivers the shards' messages to the hub.
     fn deliver(&mut self, out: &mut Vec<Action>) {
         for shard in 0..SHARDS {
             while let Some(message) = self.to_hub[shard].pop_front() {
@@ -348,7 +348,7 @@ impl World {
     }
 
     fn part(&mut self, op: u64, part: Part, out: &mut Vec<Action>) {
-        let gather = self.gathers.get_mut(&op).expect("each part is asked for once");
+        let gather = self.gathers.get_mut(&op).expect("each part is requested once");
         gather.missing -= 1;
         match part {
             Part::Events(events, through) => {
@@ -361,7 +361,7 @@ impl World {
         if gather.missing > 0 {
             return;
         }
-        let mut gather = self.gathers.remove(&op).expect("just seen");
+        let mut gather = self.gathers.remove(&op).expect("just looked up");
         gather.events.sort_by_key(Event::position);
         let compacted = Revision(self.hub_compacted);
         match gather.failed {
@@ -426,13 +426,13 @@ impl World {
 
     fn send(&mut self, stream: StreamId, bytes: Bytes) {
         let client = self.clients.get_mut(&stream).expect("the stream was opened");
-        assert!(client.open, "a response after the end of its stream");
+        assert!(client.open, "a response on a closed stream");
         client.queue.push_back(bytes);
         let waiting: usize = client.queue.iter().map(Bytes::len).sum();
         assert!(waiting < 40_000, "{waiting} bytes wait for a client");
     }
 
-    /// One client does something.
+    /// Performs a random action for one client.
     fn client(&mut self, now_ms: u64, out: &mut Vec<Action>) {
         let now = self.now(self.w, now_ms);
         let open = self.clients.iter().filter(|(_, client)| client.open).count() as u64;
@@ -446,10 +446,10 @@ impl World {
         let mut ids = self.clients.iter().filter(|(_, client)| client.open).map(|(id, _)| *id);
         let id = ids.nth(nth).expect("counted");
         let roll = self.random.below(20);
-        let client = self.clients.get_mut(&id).expect("just seen");
+        let client = self.clients.get_mut(&id).expect("just looked up");
         let waiting: usize = client.queue.iter().map(Bytes::len).sum();
         let union = match roll {
-            // The hub does not answer a client that sends many requests and reads no responses.
+            // The hub stops responding to a client that sends many requests without reading.
             0..6 if waiting > 1_000 => return,
             0..3 if client.watching.len() < 6 => {
                 let request = create(&mut self.random, self.w);
@@ -457,7 +457,7 @@ impl World {
                 RequestUnion::CreateRequest(request)
             }
             3 => {
-                // etcd's client cancels watchers that ended by a compaction, too.
+                // etcd's client also cancels compacted watchers.
                 let ended = client.ended.first().copied();
                 let watch_id = ended.unwrap_or_else(|| self.random.below(8) as i64);
                 client.canceled.insert(watch_id);
@@ -488,13 +488,13 @@ impl World {
         self.check(id, &response);
     }
 
-    /// Compares one response with the list.
+    /// Checks one response against the model.
     fn check(&mut self, id: StreamId, response: &pb::WatchResponse) {
-        let revision = response.header.as_ref().expect("always").revision;
+        let revision = response.header.as_ref().expect("header is set").revision;
         assert!(revision <= self.w, "a header above the watermark");
         let client = self.clients.get_mut(&id).expect("known");
         if response.created {
-            let request = client.asked.pop_front().expect("asked for");
+            let request = client.asked.pop_front().expect("a create request is pending");
             if response.canceled {
                 assert!(response.watch_id == -1 && !response.cancel_reason.is_empty());
                 return;
@@ -506,7 +506,7 @@ impl World {
             let range = KeyRange::from_request(&request.key, &request.range_end);
             let watching = Watching { range, start, request, seen: 0, fragments: false };
             let before = client.watching.insert(response.watch_id, watching);
-            assert!(before.is_none(), "an id that is in use");
+            assert!(before.is_none(), "duplicate watch ID");
         } else if response.canceled && client.ended.remove(&response.watch_id) {
             assert_eq!(response.compact_revision, 0, "the compaction is reported only once");
         } else if response.canceled {
@@ -518,7 +518,7 @@ impl World {
                 let next = gone.next(&self.all);
                 assert!(next < response.compact_revision, "it could still have been served");
             } else {
-                assert!(client.canceled.contains(&response.watch_id), "nobody asked for it");
+                assert!(client.canceled.contains(&response.watch_id), "unrequested cancellation");
             }
         } else if response.events.is_empty() {
             self.progress += 1;
@@ -539,7 +539,8 @@ impl World {
         }
     }
 
-    /// Runs without new writes until all messages are handled and every client has read all responses.
+    /// Runs without new writes until all messages are handled and every client has read all
+    /// responses.
     fn settle(&mut self, mut now_ms: u64) {
         for _ in 0..100_000 {
             for shard in 0..SHARDS {
@@ -574,13 +575,13 @@ impl World {
                 return self.check_end();
             }
         }
-        panic!("there are always more messages");
+        panic!("the messages never settled");
     }
 
     fn check_end(&self) {
         let mut live = BTreeSet::new();
         for client in self.clients.values().filter(|client| client.open) {
-            assert!(client.asked.is_empty(), "a request without an answer");
+            assert!(client.asked.is_empty(), "a request got no response");
             for watching in client.watching.values() {
                 assert!(!watching.fragments, "the last fragment is missing");
                 let rest = watching.expected(&self.all).nth(watching.seen);
@@ -622,7 +623,7 @@ impl Watching {
             self.expected(all).skip(self.seen).take(response.events.len() + 1).collect();
         assert!(expected.len() >= response.events.len(), "more events than expected");
         for (found, &at) in response.events.iter().zip(&expected) {
-            let kv = found.kv.as_ref().expect("always");
+            let kv = found.kv.as_ref().expect("kv is set");
             let change = &all[at];
             assert_eq!((kv.mod_revision, &kv.key[..]), (change.revision, &[change.key][..]));
             assert_eq!(found.r#type == 1, change.value.is_none());
@@ -635,7 +636,7 @@ impl Watching {
         assert!(last <= revision, "an event above the header");
         let next = expected.get(response.events.len()).map(|at| all[*at].revision);
         assert!(response.fragment || next != Some(last), "half of revision {last}");
-        assert!(!response.fragment || self.request.fragment, "a fragment nobody asked for");
+        assert!(!response.fragment || self.request.fragment, "unrequested fragment");
         self.fragments = response.fragment;
         self.seen += response.events.len();
     }
@@ -668,7 +669,7 @@ fn create(random: &mut Random, w: i64) -> pb::WatchCreateRequest {
 }
 
 #[test]
-fn every_watcher_sees_exactly_what_it_should() {
+fn every_watcher_receives_exactly_its_events() {
     let (mut delivered, mut compactions, mut progress, mut stalls) = (0, 0, 0, 0);
     for seed in 0..60 {
         let mut world = World::new(seed);
@@ -696,7 +697,7 @@ fn every_watcher_sees_exactly_what_it_should() {
         progress += world.progress;
         stalls += world.stalls;
     }
-    // The random numbers have covered all cases often enough.
+    // Check that the random runs covered each case often enough.
     assert!(delivered > 50_000, "{delivered} events");
     assert!(compactions > 100, "{compactions} canceled by compactions");
     assert!(progress > 200, "{progress} progress notifications");

@@ -1,15 +1,15 @@
-//! Clients that do not read, and others that must not notice it.
+//! Clients that do not read must not affect other clients.
 
 use super::*;
 
-const DEAF: u64 = 1;
-const POLITE: u64 = 2;
+const STALLED: u64 = 1;
+const HEALTHY: u64 = 2;
 
-/// Streams of two clients. Each read of history finds one event of 1000 bytes.
+/// A hub with several clients. Each history read returns one 1000-byte event.
 struct Clients {
     hub: Hub,
     now: Now,
-    /// Responses that were sent to each stream.
+    /// Response bytes sent to each stream.
     sent_bytes: BTreeMap<StreamId, usize>,
     responses: Vec<Bytes>,
 }
@@ -67,17 +67,17 @@ impl Clients {
 fn a_client_that_does_not_read_leaves_half_of_the_memory_to_others() {
     let mut clients = Clients::new();
     for stream in 0..1000 {
-        clients.watch_from_the_first_revision(DEAF, stream);
+        clients.watch_from_the_first_revision(STALLED, stream);
     }
     let bytes: usize = clients.responses.iter().map(Bytes::len).sum();
     assert!((40_000..90_000).contains(&bytes), "{bytes}");
     let served = |clients: &Clients| (0..1000).filter(|it| clients.has_history(*it)).count();
     assert!(served(&clients) < 60);
 
-    clients.watch_from_the_first_revision(POLITE, 1000);
+    clients.watch_from_the_first_revision(HEALTHY, 1000);
     assert!(clients.has_history(1000), "it must not wait for the other client");
 
-    // The first client reads: all its watchers get their history.
+    // Once the first client reads, all its watchers get their history.
     while served(&clients) < 1000 {
         let sent = std::mem::take(&mut clients.sent_bytes);
         clients.responses.clear();
@@ -92,10 +92,10 @@ fn a_client_that_does_not_read_leaves_half_of_the_memory_to_others() {
 }
 
 #[test]
-fn streams_that_end_leave_their_memory_to_others() {
+fn closed_streams_release_their_memory() {
     let mut clients = Clients::new();
     for stream in 0..100 {
-        clients.watch_from_the_first_revision(DEAF, stream);
+        clients.watch_from_the_first_revision(STALLED, stream);
     }
     assert!(!clients.has_history(99));
     clients.responses.clear();
@@ -107,21 +107,21 @@ fn streams_that_end_leave_their_memory_to_others() {
 }
 
 #[test]
-fn a_client_with_very_many_watchers_leaves_half_of_them_to_others() {
+fn a_client_may_use_only_half_of_the_watcher_limit() {
     let mut clients = Clients::new();
     clients.now.watermark = Revision(0);
-    clients.watch_from_the_first_revision(DEAF, 1);
+    clients.watch_from_the_first_revision(STALLED, 1);
     (1..2100).for_each(|_| clients.create(1));
     let refused = |clients: &Clients| {
         let responses = clients.responses.iter().map(|it| pb::WatchResponse::decode(it.clone()));
         responses.filter(|it| it.as_ref().is_ok_and(|it| it.cancel_reason == TOO_MANY)).count()
     };
     assert_eq!(refused(&clients), 100);
-    clients.watch_from_the_first_revision(POLITE, 2);
+    clients.watch_from_the_first_revision(HEALTHY, 2);
     assert_eq!(refused(&clients), 100);
     clients.input(1, WatchInput::Close);
     assert_eq!(clients.hub.counts().watchers, 1);
-    clients.watch_from_the_first_revision(DEAF, 1);
+    clients.watch_from_the_first_revision(STALLED, 1);
     assert_eq!(refused(&clients), 100);
 }
 
@@ -132,6 +132,6 @@ fn many_clients_that_do_not_read_leave_memory_to_a_new_one() {
         clients.watch_from_the_first_revision(10 + stream % 10, stream);
     }
     assert!(!clients.has_history(2999));
-    clients.watch_from_the_first_revision(POLITE, 3000);
+    clients.watch_from_the_first_revision(HEALTHY, 3000);
     assert!(clients.has_history(3000));
 }
