@@ -1,34 +1,30 @@
-//! Types that all modules share: revisions, leases, lanes, cores and key ranges.
-//!
-//! Numbers that must not be mixed have a type of their own.
+//! Basic types shared by all modules: revisions, key ranges, and lease, lane and core IDs.
 
 pub mod intervals;
 pub mod set;
 
 use std::fmt;
 
-/// A position in the global order of write transactions. A new store is at revision 1; the first
-/// write gets 2. Also used for stamps: the position of a control record in that order.
+/// A position in the global order of writes. A new store is at revision 1, and the first write
+/// gets 2. Stamps, which place control records in that order, use this type too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub i64);
 
 impl Revision {
-    /// Lower than the revision of every version.
+    /// Lower than any version's revision.
     pub const ZERO: Revision = Revision(0);
-    /// The revision of the last compaction if there was none, as in etcd: a new store can be compacted at 0.
+    /// The compaction revision before the first compaction. As in etcd it is -1, so that a new
+    /// store can be compacted at 0.
     pub const NEVER: Revision = Revision(-1);
     /// The revision of an empty store, as in etcd.
     pub const FIRST: Revision = Revision(1);
-    /// Higher than every revision.
     pub const MAX: Revision = Revision(i64::MAX);
 
-    /// The revision after this one.
     #[must_use]
     pub fn next(self) -> Revision {
         Revision(self.0 + 1)
     }
 
-    /// The revision before this one.
     #[must_use]
     pub fn prev(self) -> Revision {
         Revision(self.0 - 1)
@@ -47,48 +43,44 @@ impl fmt::Display for Revision {
     }
 }
 
-/// A lease's number; 0 means no lease.
+/// A lease ID; 0 means no lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct LeaseId(pub i64);
 
 impl LeaseId {
-    /// No lease: the key exists until it is deleted.
     pub const NONE: LeaseId = LeaseId(0);
 
-    /// Whether this is a lease, and not [`LeaseId::NONE`].
+    /// Whether this is not [`LeaseId::NONE`].
     #[must_use]
     pub fn is_some(self) -> bool {
         self.0 != 0
     }
 }
 
-/// One Raft group, and the shard with the same number on this member.
+/// Identifies a Raft group and its shard on this member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LaneId(pub u16);
 
-/// One executor of this member.
+/// Identifies one of this member's per-core executors.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct CoreId(pub u16);
 
-/// The keys from `start` up to `end`, without `end`.
+/// The half-open key range `[start, end)`.
 ///
-/// A single key `k` is the range from `k` to `k` followed by a zero byte.
+/// A single key `k` is represented as `[k, k + "\0")`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyRange {
-    /// First key inside.
     pub start: Vec<u8>,
-    /// First key outside, or `None` for no bound.
+    /// `None` if unbounded.
     pub end: Option<Vec<u8>>,
 }
 
 impl KeyRange {
-    /// Every key there can be.
     #[must_use]
     pub fn all() -> KeyRange {
         KeyRange { start: Vec::new(), end: None }
     }
 
-    /// Exactly one key.
     #[must_use]
     pub fn single(key: &[u8]) -> KeyRange {
         let mut end = Vec::with_capacity(key.len() + 1);
@@ -97,20 +89,20 @@ impl KeyRange {
         KeyRange { start: key.to_vec(), end: Some(end) }
     }
 
-    /// The range of an etcd request: without `range_end` the single key, with `\0` all keys from `key` on,
-    /// with both `\0` all keys. An inverted range is legal and empty.
+    /// Converts an etcd request's range. An empty `range_end` means the single key, and `\0` means
+    /// all keys from `key` on. An inverted range is valid and empty.
     #[must_use]
     pub fn from_request(key: &[u8], range_end: &[u8]) -> KeyRange {
         match range_end {
             [] => KeyRange::single(key),
-            // "\0" is the smallest key that can exist, so a range from it is a range of all.
+            // "\0" is the smallest valid key, so this range covers all keys.
             [0] if key == [0] => KeyRange::all(),
             [0] => KeyRange { start: key.to_vec(), end: None },
             end => KeyRange { start: key.to_vec(), end: Some(end.to_vec()) },
         }
     }
 
-    /// The key, when the range can hold only one.
+    /// Returns the key if this is a single-key range.
     #[must_use]
     pub fn as_single(&self) -> Option<&[u8]> {
         match &self.end {
@@ -125,19 +117,16 @@ impl KeyRange {
         }
     }
 
-    /// Whether no key can be inside.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    /// Whether `key` lies inside.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_slice() && self.end.as_ref().is_none_or(|end| key < end.as_slice())
     }
 
-    /// Whether some key could lie in both ranges.
     #[must_use]
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         !self.is_empty()
@@ -146,7 +135,7 @@ impl KeyRange {
             && other.end.as_ref().is_none_or(|end| self.start < *end)
     }
 
-    /// Whether every key of `other` lies inside this range.
+    /// Whether `other` is a subset of this range.
     #[must_use]
     pub fn covers(&self, other: &KeyRange) -> bool {
         other.is_empty()
@@ -158,7 +147,7 @@ impl KeyRange {
                 })
     }
 
-    /// The keys in both ranges, or `None` when there can be none.
+    /// Returns `None` if the intersection is empty.
     #[must_use]
     pub fn intersect(&self, other: &KeyRange) -> Option<KeyRange> {
         let start = self.start.clone().max(other.start.clone());
@@ -171,7 +160,7 @@ impl KeyRange {
     }
 }
 
-/// The `range_end` of a request for all keys that begin with `prefix`.
+/// The `range_end` that selects all keys starting with `prefix`.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
@@ -181,7 +170,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// Shows a key to people: in quotes, with escapes, and only its beginning if it is long.
+/// Displays a key quoted and escaped, and truncated if it is long.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownKey<'a>(pub &'a [u8]);
 
@@ -202,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_beginning_of_a_long_key_is_shown() {
+    fn a_long_key_is_truncated_for_display() {
         assert_eq!(ShownKey(b"a\"\xff").to_string(), r#""a\"\xff""#);
         let shown = format!("\"{}…\" (100 bytes)", "x".repeat(48));
         assert_eq!(ShownKey(&[b'x'; 100]).to_string(), shown);
@@ -218,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_meet_where_a_key_can_be_in_both() {
+    fn ranges_overlap_only_if_they_share_a_key() {
         let ab = KeyRange { start: b"a".to_vec(), end: Some(b"b".to_vec()) };
         let bc = KeyRange { start: b"b".to_vec(), end: Some(b"c".to_vec()) };
         assert!(!ab.overlaps(&bc));

@@ -1,13 +1,13 @@
-//! The releases of cored, and which of them introduced what members store and send. The promises that follow from this
-//! are in `docs/operations.md`, section "Upgrades".
+//! Format versions: which cored release introduced each on-disk and wire format. The resulting
+//! compatibility guarantees are in `docs/operations.md`, section "Upgrades".
 //!
-//! All members of a cluster write and send only what its version allows ([`ClusterVersion`]). So everything that
-//! encodes needs a release, and a record, a message or a file with other fields gets a new number, which is added to the
-//! tables here. Numbers are never used again.
+//! Members write and send only what the [`ClusterVersion`] allows, so every encoder takes a
+//! release. A record, message or file with different fields gets a new tag or version number, which
+//! is added to the tables here. Numbers are never reused.
 
 use std::fmt;
 
-/// A release with formats of its own. Releases that differ only in their last number have the same formats.
+/// A major and minor version. Patch releases share the same formats.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Release(u16);
 
@@ -17,10 +17,11 @@ const V0_3: Release = Release::new(0, 3);
 /// The next release, for tests.
 const V0_4: Release = Release::new(0, 4);
 
-/// For each kind of format the releases that introduced some, each with the highest number that it knows.
+/// For one kind of format: each release that extended it, with the highest number that release
+/// knows.
 pub type Formats = &'static [(Release, u8)];
 
-/// The tags of replicated records (`redo`).
+/// Redo record tags (`redo`).
 pub const RECORDS: Formats = &[
     (V0_1, 10),
     (V0_2, 14),
@@ -29,49 +30,50 @@ pub const RECORDS: Formats = &[
     (V0_4, 20),
 ];
 
-/// The tags of messages between members (`peer::codec`).
+/// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[
     (V0_2, 12),
     #[cfg(feature = "next-release")]
     (V0_4, 13),
 ];
 
-/// The tags of the requests in these messages.
+/// Request tags in peer messages.
 pub const REQUESTS: Formats = &[(V0_2, 24)];
 
-/// The tags of the answers in these messages.
+/// Reply tags in peer messages.
 pub const REPLIES: Formats = &[(V0_2, 13)];
 
-/// The numbers of the errors in these answers.
+/// Error codes in those replies.
 pub const ERRORS: Formats = &[(V0_3, 37)];
 
-/// The versions of a checkpoint's manifest.
+/// Checkpoint manifest versions.
 pub const MANIFESTS: Formats = &[
     (V0_1, 1),
     #[cfg(any(test, feature = "sim", feature = "next-release"))]
     (V0_4, 2),
 ];
 
-/// The formats of the file `identity` in a data directory. Before a member knows the version of its cluster, it writes the
-/// file, so all releases that can be in the cluster must be able to read it.
+/// Versions of the data directory's `identity` file. A member writes this file before it knows the
+/// cluster version, so every release that can be in the cluster must be able to read it.
 pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 4)];
 
 impl Release {
-    /// The release of this program.
+    /// This binary's release.
     pub const OWN: Release = if cfg!(feature = "next-release") { V0_4 } else { V0_3 };
 
-    /// The oldest release whose members can be in a cluster with this one. Of the previews 0.1 and 0.2, only backups
-    /// are read.
+    /// The oldest release that can share a cluster with this one. For the 0.1 and 0.2 previews,
+    /// only backups are supported.
     pub const OLDEST: Release = V0_3;
 
-    /// All releases whose members can be in a cluster, in their order.
+    /// All releases that can be in a cluster, oldest first.
     const ALL: &'static [Release] = &[
         V0_3,
         #[cfg(any(test, feature = "sim", feature = "next-release"))]
         V0_4,
     ];
 
-    /// The release of the member that calls this. Only in the simulation, members of several releases are in one process.
+    /// The calling member's release. It differs from [`Release::OWN`] only in the simulation, which
+    /// runs several releases in one process.
     #[cfg(not(any(test, feature = "sim")))]
     pub const fn own() -> Release {
         Release::OWN
@@ -81,31 +83,31 @@ impl Release {
         Release((major as u16) << 8 | minor as u16)
     }
 
-    /// The release as a number that grows with each release.
+    /// A number that increases with each release.
     #[must_use]
     pub fn number(self) -> u16 {
         self.0
     }
 
-    /// The release with this number. It may be a later one than this program.
+    /// The inverse of [`Release::number`]. The result may be newer than this binary.
     #[must_use]
     pub fn from_number(number: u16) -> Release {
         Release(number)
     }
 
-    /// The release before this one, to which a cluster can go back.
+    /// The previous release, to which a cluster can downgrade.
     #[must_use]
     pub fn previous(self) -> Option<Release> {
         Release::ALL.iter().rev().find(|release| **release < self).copied()
     }
 
-    /// Whether members of this release know format `number`.
+    /// Whether this release can read format `number`.
     #[must_use]
     pub fn knows(self, formats: Formats, number: u8) -> bool {
         number <= self.newest(formats)
     }
 
-    /// The newest format that members of this release know. 0 if there is none.
+    /// The latest format that this release knows, or 0 if there is none.
     #[must_use]
     pub const fn newest(self, formats: Formats) -> u8 {
         let (mut at, mut newest) = (0, 0);
@@ -116,16 +118,14 @@ impl Release {
         newest
     }
 
-    /// Called after something was encoded that begins with `tag`, for members of this release.
-    ///
-    /// # Panics
-    /// If they do not know it. It is better that this process ends than that others take its records for damage.
+    /// Asserts that this release knows `tag`, which was just encoded. Crashing here is better than
+    /// having other members mistake the data for corruption.
     pub fn check(self, formats: Formats, tag: u8) {
         assert!(self.knows(formats, tag), "members of release {self} do not know tag {tag}");
     }
 }
 
-/// That of data that names no release.
+/// The release assumed for data that does not specify one.
 impl Default for Release {
     fn default() -> Release {
         V0_3
@@ -139,30 +139,28 @@ impl fmt::Display for Release {
     }
 }
 
-/// The version of a cluster: all members write and send only what this release knows. It rises when all members know a
-/// newer one.
+/// The cluster version: members write and send only formats that this release knows. It advances
+/// once all members support a newer release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClusterVersion {
-    /// The release.
     pub release: Release,
-    /// Whether the cluster goes back to this release, and how far it is.
     pub downgrade: Downgrade,
 }
 
-/// A downgrade keeps the version of a cluster from rising again.
+/// The progress of a downgrade. While one is active, the cluster version does not advance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Downgrade {
-    /// There is none.
+    /// No downgrade.
     #[default]
     No,
-    /// The cores that have this state write only the older formats.
+    /// Cores that have seen this state write only the older formats.
     Begun,
-    /// All records after this state have the older formats. So a member can be replaced by one of the older release as
-    /// soon as it has made a checkpoint.
+    /// All later records use the older formats, so a member can switch to the older release once it
+    /// has written a checkpoint.
     Written,
 }
 
-/// Members of several releases in one thread.
+/// Lets members of different releases run in one thread.
 #[cfg(any(test, feature = "sim"))]
 mod simulated {
     use std::cell::Cell;
@@ -172,15 +170,15 @@ mod simulated {
     thread_local!(static OWN: Cell<Release> = const { Cell::new(Release::OWN) });
 
     impl Release {
-        /// The next release. It has a record and a checkpoint with other fields.
+        /// A simulated next release, with a changed record and a changed checkpoint format.
         pub(crate) const NEXT: Release = super::V0_4;
 
-        /// The release of the member whose code runs.
+        /// The release of the member that is currently running.
         pub(crate) fn own() -> Release {
             OWN.get()
         }
 
-        /// Runs the code of a member of this release.
+        /// Runs `code` as a member of this release.
         pub(crate) fn run<T>(self, code: impl FnOnce() -> T) -> T {
             let before = OWN.replace(self);
             let result = code();
@@ -195,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_release_of_this_program_is_in_the_table() {
+    fn this_binarys_release_is_in_the_table() {
         let own = Release::OWN;
         #[cfg(not(feature = "next-release"))]
         assert!(crate::config::VERSION.starts_with(&format!("{own}.")), "{own}");
@@ -212,7 +210,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "members of release 0.1 do not know tag 11")]
-    fn nothing_is_written_that_members_do_not_know() {
+    fn writing_an_unknown_tag_panics() {
         V0_1.check(RECORDS, 11);
     }
 }

@@ -1,25 +1,26 @@
-//! The largest requests and messages. Limits of other modules that depend on `--max-request-bytes` come from here.
+//! Maximum request and message sizes, and the limits derived from `--max-request-bytes`.
 //!
-//! All other limits on the way of a write are soft: a queue, batch, frame, segment, block or response takes one more item
-//! while it is below its limit, however large that item is. So a member stores and replicates values that are larger than
-//! its own flag allows, such as those of a cluster that it follows.
+//! All other limits on the write path are soft: a queue, batch, frame, segment, block or response
+//! that is below its limit accepts one more item of any size. A member can therefore store and
+//! replicate values larger than its own flag allows, for example as a standby for another cluster.
 
 /// The largest gRPC message that etcd and its clients accept.
 pub const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
-/// A larger `--max-request-bytes` has the effect of this value, 512 MiB. etcd cannot replicate more either (`readBytesLimit`
-/// in `rafthttp/msg_codec.go`). The other half of a WAL record is for the records that share a Raft entry with the request.
+/// Cap on `--max-request-bytes`: 512 MiB. etcd cannot replicate more either (`readBytesLimit` in
+/// `rafthttp/msg_codec.go`). The other half of a WAL record is reserved for the records that share
+/// the request's Raft entry.
 pub const REQUEST_BYTES_MAX: usize = cored_wal::PAYLOAD_BYTES_MAX / 2;
 
-/// The largest message that the server receives, and the size of watch fragments. As in etcd, it is 512 KiB above
-/// `--max-request-bytes`.
+/// The largest message that the server accepts, and the size of watch fragments. As in etcd, it is
+/// `--max-request-bytes` plus 512 KiB.
 #[must_use]
 pub fn message_bytes(max_request_bytes: usize) -> usize {
     max_request_bytes + (512 << 10)
 }
 
-/// The memory of a core for requests that are still arriving, and again for those that wait for memory: 256 MiB, or 16 of
-/// the largest messages.
+/// A core's memory budget for partially received requests, and separately for requests that are
+/// waiting for memory: 256 MiB or 16 maximum-size messages, whichever is more.
 #[must_use]
 pub fn pending_bytes(max_request_bytes: usize) -> usize {
     (16 * message_bytes(max_request_bytes)).max(256 << 20)

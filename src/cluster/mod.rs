@@ -1,8 +1,8 @@
-//! The members of a cluster, and the IDs of the members and of the cluster.
+//! Cluster membership, member and cluster IDs, and the identity checks between peers.
 //!
-//! The IDs are computed as in etcd. The ID of an initial member is a hash of its peer URLs and the cluster token. The
-//! cluster ID is a hash of the initial members. So all members compute the same IDs from the same flags, without
-//! communication.
+//! IDs are computed as in etcd: an initial member's ID is a hash of its peer URLs and the cluster
+//! token, and the cluster ID is a hash of the initial member IDs. All members therefore derive the
+//! same IDs from the same flags without communicating.
 
 use std::fmt;
 
@@ -11,22 +11,20 @@ use sha1::{Digest as _, Sha1};
 
 use crate::redo::Configuration;
 
-/// The members of a cluster, from the view of one member.
+/// One member's view of the cluster membership.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Members {
-    /// The cluster's number.
     pub cluster_id: u64,
-    /// The number of the member that knows this.
     pub own_id: u64,
-    /// The mark of its data directory.
+    /// This member's directory ID.
     pub mark: u64,
     /// All members, including this one.
     pub configuration: Configuration,
 }
 
 impl Members {
-    /// The first members of a new cluster: names and peer URLs as `--initial-cluster` has them. `None` if `own_name`
-    /// is not among them.
+    /// The initial membership of a new cluster, from the names and peer URLs in
+    /// `--initial-cluster`. Returns `None` if `own_name` is not among them.
     #[must_use]
     pub fn first(
         cluster: &[(String, Vec<String>)],
@@ -47,29 +45,26 @@ impl Members {
         Some(Members { cluster_id: hash(&ids), own_id, mark: 0, configuration })
     }
 
-    /// The member to which this list belongs, unless it was removed from the cluster.
+    /// This member, or `None` if it has been removed from the cluster.
     #[must_use]
     pub fn own(&self) -> Option<&pb::Member> {
         self.configuration.members.iter().find(|member| member.id == self.own_id)
     }
 
-    /// All members but this one.
     pub fn others(&self) -> impl Iterator<Item = &pb::Member> {
         self.configuration.members.iter().filter(|member| member.id != self.own_id)
     }
 }
 
-/// A member as it is named in the log: `m2 (8211f1d0f64f3269)`.
+/// Formats a member for log messages: `m2 (8211f1d0f64f3269)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Named {
-    /// Its number.
     pub id: u64,
-    /// Its name, which is empty until it has started for the first time.
+    /// Empty until the member's first startup.
     pub name: String,
 }
 
 impl Named {
-    /// The name of `member`.
     #[must_use]
     pub fn of(member: &pb::Member) -> Named {
         Named { id: member.id, name: member.name.clone() }
@@ -85,34 +80,33 @@ impl fmt::Display for Named {
     }
 }
 
-/// What a member tells about its data, on each connection.
+/// Identifies a member's data. Both sides send it on every peer connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Marks {
-    /// The mark of its data directory.
+    /// The directory ID.
     pub own: u64,
-    /// [`Configuration::birth`] of the newest list of members that it knows to be committed. 0 if it has none.
+    /// The incarnation ID ([`Configuration::birth`]) in the latest membership that the member knows
+    /// to be committed, or 0 if there is none.
     pub birth: u64,
 }
 
-/// Why a member must not take part: its votes and acknowledgements could lose data.
+/// Why a member must not participate: counting its votes or acknowledgements could lose data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unfit {
-    /// It has data of another cluster, which was made with the same flags.
+    /// Its data belongs to another cluster that was created with the same flags.
     OtherBirth,
-    /// It has taken part with another data directory.
+    /// It previously participated with a different data directory.
     Replaced,
-    /// It has no data, and its mark is not in the list. If it really is new, the leader adds the mark.
+    /// It has no data, and its directory ID is not in the membership. If it really is new, the
+    /// leader will add the ID.
     Unlisted,
 }
 
-/// Decides whether `member` can take part, with what the member that knows `list` has. All members check that on all
-/// connections (R15).
-///
-/// # Errors
-/// [`Unfit`]
+/// Checks `member`'s identity against the local membership `list`. Every member does this on every
+/// peer connection (R15).
 pub fn check_marks(list: &Configuration, member: u64, theirs: Marks) -> Result<(), Unfit> {
     if list.birth == 0 {
-        // This member has no data either, or only data of a release without marks.
+        // This member has no data yet, or its data predates directory IDs.
         return Ok(());
     }
     let is_of_cluster = theirs.birth == list.birth;
@@ -128,15 +122,17 @@ pub fn check_marks(list: &Configuration, member: u64, theirs: Marks) -> Result<(
     }
 }
 
-/// Whether `list` may be sent to `member`, which has an older one. A member without data adopts the birth of the list
-/// and then counts as part of the cluster, so it must have passed [`check_marks`].
+/// Whether `list` may be sent to `member`, whose membership is older. A member without data adopts
+/// the list's incarnation ID and is then treated as part of the cluster, so it must pass
+/// [`check_marks`] first.
 #[must_use]
 pub fn may_share(list: &Configuration, member: u64, theirs: Marks) -> bool {
     (list.birth != 0 || theirs.birth == 0) && check_marks(list, member, theirs).is_ok()
 }
 
-/// Creates a member that joins an existing cluster. As in etcd, its ID also depends on the time `now_s`, in seconds
-/// since 1970. So a removed member can be replaced by a new one with the same URLs. `peer_urls` are sorted.
+/// Creates a member that joins an existing cluster. As in etcd, its ID also depends on the Unix
+/// time `now_s`, so a removed member can be replaced by one with the same URLs. `peer_urls` must be
+/// sorted.
 #[must_use]
 pub fn joining(peer_urls: Vec<String>, is_learner: bool, now_s: u64) -> pb::Member {
     let id = member_id(&peer_urls, &now_s.to_string());
@@ -162,11 +158,11 @@ mod tests {
             .iter()
             .map(|(name, urls)| ((*name).to_owned(), urls.split(' ').map(str::to_owned).collect()))
             .collect();
-        Members::first(&cluster, token, &cluster[0].0).expect("the first is among them")
+        Members::first(&cluster, token, &cluster[0].0).expect("the name is in the list")
     }
 
     #[test]
-    fn numbers_are_etcds() {
+    fn ids_match_etcd() {
         let alone = first(&[("default", "http://localhost:2380")], "etcd-cluster");
         assert_eq!(
             (alone.own_id, alone.cluster_id),
@@ -175,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_member_is_refused_by_all_that_have_data() {
+    fn members_with_data_reject_an_empty_member() {
         let members = [1, 2, 3, 4].map(|id| pb::Member { id, ..Default::default() });
         let marks = [(1, 10), (2, 20)].into();
         let (members, joining) = (members.into(), vec![4]);
@@ -187,11 +183,11 @@ mod tests {
             (2, 21, 0, Err(Unfit::Replaced)),
             (2, 21, 10, Err(Unfit::Replaced)),
             (2, 20, 21, Err(Unfit::OtherBirth)),
-            // Either it is new, or it has lost its disk while this member was away.
+            // Either it is new, or it lost its disk while this member was offline.
             (3, 30, 0, Err(Unfit::Unlisted)),
             (3, 30, 10, Ok(())),
             (3, 30, 21, Err(Unfit::OtherBirth)),
-            // It has no vote yet.
+            // It is not a voter yet.
             (4, 40, 0, Ok(())),
         ] {
             let theirs = Marks { own, birth };

@@ -1,6 +1,7 @@
-//! A map from key ranges to values that finds all ranges that contain a key: an AVL tree, sorted by
-//! range, in which each node names the range of its subtree that ends last. Clients choose the ranges,
-//! so the costs below are those of the worst case.
+//! An interval tree: a map from key ranges to values that can find all ranges containing a key.
+//!
+//! It is an AVL tree ordered by range, in which each node tracks the greatest range end in its
+//! subtree. Clients choose the ranges, so all stated costs are worst-case.
 
 use super::KeyRange;
 
@@ -13,11 +14,11 @@ struct Node<V> {
     left: u32,
     right: u32,
     height: u8,
-    /// The node of this subtree whose range ends last.
+    /// The node with the greatest range end in this subtree.
     reach: u32,
 }
 
-/// The map. Nodes live in one vector and refer to each other by index.
+/// An interval tree whose nodes live in one vector and refer to each other by index.
 #[derive(Debug)]
 pub struct Intervals<V> {
     nodes: Vec<Node<V>>,
@@ -32,19 +33,18 @@ impl<V> Default for Intervals<V> {
 }
 
 impl<V: Default> Intervals<V> {
-    /// Whether the map has no range.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.root == NONE
     }
 
-    /// The value of `range`, if it is in the map. O(log n).
+    /// Looks up exactly `range`. O(log n).
     pub fn get_mut(&mut self, range: &KeyRange) -> Option<&mut V> {
         let at = self.find(range)?;
         Some(&mut self.nodes[at as usize].value)
     }
 
-    /// The value of `range`; if `range` is new, a default value is inserted. O(log n).
+    /// Returns the value for `range`, inserting a default if it is absent. O(log n).
     pub fn entry(&mut self, range: &KeyRange) -> &mut V {
         let at = self.find(range).unwrap_or_else(|| {
             let node = self.add_node(range.clone());
@@ -64,10 +64,9 @@ impl<V: Default> Intervals<V> {
         Some(std::mem::take(&mut node.value))
     }
 
-    /// Visits the values of all ranges that contain `key`, in the order of the ranges.
-    /// O(log n · (1 + found)).
+    /// Visits the values of all ranges that contain `key`, in range order. O(log n · (1 + found)).
     pub fn holding(&self, key: &[u8], visit: &mut impl FnMut(&V)) {
-        self.visit_holding(self.root, key, visit);
+        self.visit_containing(self.root, key, visit);
     }
 
     /// Visits all ranges that overlap `range`, in order.
@@ -78,45 +77,45 @@ impl<V: Default> Intervals<V> {
         });
     }
 
-    /// Calls `look` for the ranges that overlap `range`, in order, until it returns `Some`.
+    /// Calls `probe` on each range that overlaps `range`, in order, until it returns `Some`.
     pub fn find_overlapping<T>(
         &self,
         range: &KeyRange,
         look: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
     ) -> Option<T> {
-        self.look_overlapping(self.root, range, look)
+        self.search_overlapping(self.root, range, look)
     }
 
-    fn visit_holding(&self, at: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
+    fn visit_containing(&self, at: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
         let Some(node) = self.node(at) else { return };
         if !self.reaches_beyond(node, key) {
             return;
         }
-        self.visit_holding(node.left, key, visit);
+        self.visit_containing(node.left, key, visit);
         if node.range.start.as_slice() <= key {
             if node.range.contains(key) {
                 visit(&node.value);
             }
-            self.visit_holding(node.right, key, visit);
+            self.visit_containing(node.right, key, visit);
         }
     }
 
-    fn look_overlapping<T>(
+    fn search_overlapping<T>(
         &self,
         at: u32,
         range: &KeyRange,
         look: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
     ) -> Option<T> {
         let node = self.node(at).filter(|node| self.reaches_beyond(node, &range.start))?;
-        let found = self.look_overlapping(node.left, range, look);
+        let found = self.search_overlapping(node.left, range, look);
         if found.is_some() || range.end.as_ref().is_some_and(|end| node.range.start >= *end) {
             return found;
         }
         let here = node.range.overlaps(range).then(|| look(&node.range, &node.value)).flatten();
-        here.or_else(|| self.look_overlapping(node.right, range, look))
+        here.or_else(|| self.search_overlapping(node.right, range, look))
     }
 
-    /// Whether some range of the subtree ends after `key`.
+    /// Whether any range in the subtree ends after `key`.
     fn reaches_beyond(&self, node: &Node<V>, key: &[u8]) -> bool {
         let end = &self.nodes[node.reach as usize].range.end;
         end.as_ref().is_none_or(|end| end.as_slice() > key)
@@ -200,23 +199,24 @@ impl<V: Default> Intervals<V> {
         (first, self.balanced(at))
     }
 
-    /// Restores the balance of a subtree whose children differ in height by at most two; returns its new root.
+    /// Restores the balance of a subtree whose children differ in height by at most two; returns
+    /// its new root.
     fn balanced(&mut self, at: u32) -> u32 {
         let Node { left, right, .. } = self.nodes[at as usize];
         let (of_left, of_right) = (self.height(left), self.height(right));
         if of_left > of_right + 1 {
             let Node { left: outer, right: inner, .. } = self.nodes[left as usize];
             if self.height(inner) > self.height(outer) {
-                let turned = self.rotate_left(left);
-                self.nodes[at as usize].left = turned;
+                let rotated = self.rotate_left(left);
+                self.nodes[at as usize].left = rotated;
             }
             return self.rotate_right(at);
         }
         if of_right > of_left + 1 {
             let Node { left: inner, right: outer, .. } = self.nodes[right as usize];
             if self.height(inner) > self.height(outer) {
-                let turned = self.rotate_right(right);
-                self.nodes[at as usize].right = turned;
+                let rotated = self.rotate_right(right);
+                self.nodes[at as usize].right = rotated;
             }
             return self.rotate_left(at);
         }
@@ -278,11 +278,11 @@ mod tests {
     use crate::sim::Random;
 
     impl Intervals<u64> {
-        /// Checks balance and reach of a subtree; returns its height.
+        /// Checks a subtree's balance and `reach` invariants, and returns its height.
         fn check(&self, at: u32) -> u8 {
             let Some(node) = self.node(at) else { return 0 };
             let (left, right) = (self.check(node.left), self.check(node.right));
-            assert!(left.abs_diff(right) <= 1, "sides of {left} and {right}");
+            assert!(left.abs_diff(right) <= 1, "subtree heights {left} and {right}");
             assert_eq!(node.height, 1 + left.max(right));
             for child in [node.left, node.right].into_iter().filter_map(|child| self.node(child)) {
                 assert!(!self.ends_after(child.reach, node.reach));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn it_finds_what_a_plain_list_finds() {
+    fn queries_match_a_linear_scan() {
         let mut random = Random::new(11);
         let mut next = |below| random.below(below);
         let mut map = Intervals::default();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn ascending_ranges_do_not_make_it_deep() {
+    fn ascending_inserts_keep_the_tree_balanced() {
         let mut map = Intervals::<u64>::default();
         for n in 0..10_000_u32 {
             let start = n.to_be_bytes().to_vec();

@@ -1,16 +1,16 @@
-//! A set of keys that is built from ranges and answers whether it contains a key.
+//! A set of keys, built from ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::KeyRange;
 
-/// The keys as ranges that neither overlap nor touch.
+/// Stored as disjoint, non-adjacent ranges. Maps start to end (`None` if unbounded).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySet(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeySet {
-    /// Adds the keys of a range. Ranges that overlap or touch become one. O(log ranges), amortised.
+    /// Adds a range, merging it with overlapping and adjacent ones. Amortized O(log ranges).
     pub fn add(&mut self, range: KeyRange) {
         if range.is_empty() {
             return;
@@ -25,12 +25,12 @@ impl KeySet {
             && reaches(end.as_deref(), next)
         {
             let next = next.clone();
-            end = later(end, self.0.remove(&next).expect("just seen"));
+            end = later(end, self.0.remove(&next).expect("the range was just found"));
         }
         self.0.insert(start, end);
     }
 
-    /// Adds the keys of another set.
+    /// Adds all keys of `other`.
     pub fn join(&mut self, mut other: KeySet) {
         if other.0.len() > self.0.len() {
             std::mem::swap(self, &mut other);
@@ -38,7 +38,7 @@ impl KeySet {
         other.0.into_iter().for_each(|(start, end)| self.add(KeyRange { start, end }));
     }
 
-    /// The keys as ranges that neither overlap nor touch, in ascending order.
+    /// The disjoint, non-adjacent ranges, in ascending order.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
         self.0.iter().map(|(start, end)| KeyRange { start: start.clone(), end: end.clone() })
     }
@@ -72,7 +72,7 @@ impl KeySet {
             && (self.contains(&range.start) || next.is_some_and(|(start, _)| range.contains(start)))
     }
 
-    /// Whether `key` is in the set. O(log ranges).
+    /// O(log ranges).
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
@@ -81,7 +81,7 @@ impl KeySet {
     }
 }
 
-/// Whether a range with this end contains `key` or ends exactly there.
+/// Whether a range with this `end` extends at least to `key`.
 fn reaches(end: Option<&[u8]>, key: &[u8]) -> bool {
     end.is_none_or(|end| end >= key)
 }
@@ -96,7 +96,7 @@ mod tests {
     use crate::sim::Random;
 
     #[test]
-    fn it_holds_what_any_of_its_ranges_holds() {
+    fn the_set_is_the_union_of_its_ranges() {
         let mut random = Random::new(7);
         let mut next = |below| random.below(below);
         for _ in 0..500 {

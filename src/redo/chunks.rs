@@ -1,17 +1,18 @@
-//! Encoded writes in chunks of bounded size. A revision with more than one chunk is a *large revision*: each chunk is
-//! logged as a record of its own, and applied in a turn of its own (R16).
+//! Encoded writes, split into bounded chunks. A revision with more than one chunk is a *large
+//! revision*: each chunk is logged as a separate record and applied in a separate turn (R16).
 
 use super::fields::{Field, number};
 use super::{PART, Write, Writes, begin_write};
 use crate::keys::Revision;
 
-/// Writes in a full chunk. Applying them takes a few milliseconds. Small in tests, so that many revisions are large.
+/// Writes per full chunk; applying them takes a few milliseconds. Small in tests, so that many
+/// revisions are large.
 pub const CHUNK_WRITES: usize = if cfg!(any(test, feature = "sim")) { 2 } else { 4096 };
 
-/// A chunk is also full with this many bytes. Its last write can exceed the limit.
+/// Soft limit on a chunk's size. Its last write may exceed it.
 pub const CHUNK_BYTES: usize = 1 << 20;
 
-/// The place of a record in a large revision.
+/// A record's place in a large revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part {
     /// The sub-revision of its first write.
@@ -28,7 +29,6 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// The number of writes.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
@@ -40,19 +40,17 @@ impl Chunk {
         &self.bytes
     }
 
-    /// Iterates over the writes.
     #[must_use]
     pub fn writes(&self) -> Writes<'_> {
         Writes::encoded(self.count, &self.bytes)
     }
 
-    /// Appends a tombstone.
     pub fn delete(&mut self, key: &[u8]) {
         super::delete(&mut self.bytes, key);
         self.count += 1;
     }
 
-    /// Appends the header of the record for this chunk. `part` is `None` if the chunk is the whole revision.
+    /// Appends this chunk's record header. `part` is `None` if the chunk is the whole revision.
     pub fn begin_record(&self, out: &mut Vec<u8>, revision: Revision, part: Option<Part>) {
         let Some(Part { first_sub, is_last }) = part else {
             return begin_write(out, revision, self.count);
@@ -65,14 +63,13 @@ impl Chunk {
     }
 }
 
-/// All writes of one revision, in the order of their sub-revisions.
+/// All writes of one revision, in sub-revision order.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Chunks {
     chunks: Vec<Chunk>,
 }
 
 impl Chunks {
-    /// Appends a write.
     pub fn push(&mut self, write: &Write) {
         let is_full = |last: &Chunk| last.count >= CHUNK_WRITES || last.bytes.len() >= CHUNK_BYTES;
         if self.chunks.last().is_none_or(is_full) {
@@ -83,7 +80,7 @@ impl Chunks {
         last.count += 1;
     }
 
-    /// Appends the writes of a chunk. Copies them only if they fit into the last chunk.
+    /// Appends a chunk, merging it into the last one if it fits.
     pub fn append(&mut self, chunk: Chunk) {
         match self.chunks.last_mut() {
             Some(last)
@@ -97,25 +94,22 @@ impl Chunks {
         }
     }
 
-    /// Iterates over all writes.
     pub fn writes(&self) -> impl Iterator<Item = super::SeenWrite<'_>> {
         self.chunks.iter().flat_map(Chunk::writes)
     }
 
-    /// Copies all writes.
     #[cfg(any(test, feature = "sim"))]
     #[must_use]
     pub fn to_vec(&self) -> Vec<Write> {
         self.chunks.iter().flat_map(|chunk| chunk.writes().to_vec()).collect()
     }
 
-    /// The size of the encoded writes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.bytes.len()).sum()
     }
 
-    /// The chunks, each with its place if there are several.
+    /// The chunks, each with its [`Part`] if there is more than one.
     pub fn into_parts(self) -> impl Iterator<Item = (Option<Part>, Chunk)> {
         let (count, mut next_sub) = (self.chunks.len(), 0);
         (1..).zip(self.chunks).map(move |(number, chunk)| {

@@ -1,4 +1,4 @@
-//! Reads redo records in place.
+//! Zero-copy decoding of redo records.
 
 use bytes::Bytes;
 
@@ -10,53 +10,43 @@ use super::{
 use crate::keys::{LeaseId, Revision};
 use crate::release::{RECORDS, Release};
 
-/// The bytes are no redo records or messages that this release knows. They passed a checksum, so the cause is neither a
-/// damaged disk nor the network.
+/// The bytes are not a record or message that this release knows. They have passed a checksum, so
+/// the cause is not disk or network corruption.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Malformed {
-    /// A newer release has written the record.
     #[error("a record of a newer release, with tag {tag}")]
-    Newer {
-        /// The record's tag.
-        tag: u8,
-    },
-    /// No release writes this.
+    Newer { tag: u8 },
+    /// No release produces these bytes.
     #[error("malformed at byte {offset_bytes}")]
     At {
-        /// Where reading stopped.
+        /// Where decoding stopped.
         offset_bytes: usize,
     },
 }
 
-/// A record that was read from a batch. The frequent kinds borrow from the batch.
+/// A decoded record. The common kinds borrow from the input.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Seen<'a> {
-    /// As [`Record::Write`], or a [part](Writes::part) of a large revision.
+    /// A [`Record::Write`], or one [part](Writes::part) of a large revision.
     Write {
-        /// Its revision.
         revision: Revision,
-        /// The keys it changed, by sub-revision.
         writes: Writes<'a>,
     },
-    /// As [`Record::Revoke`].
+    /// A [`Record::Revoke`].
     Revoke {
-        /// The revision, or only a stamp when the lease held no key.
         at: Revision,
-        /// The lease.
         lease: LeaseId,
-        /// Tombstones of its keys; empty means that `at` is a stamp.
         writes: Writes<'a>,
     },
-    /// Any other record.
     Other(Record),
 }
 
-/// Iterates over the writes of a record. They were checked when the record was read.
+/// Iterates over a record's writes, which were validated when the record was decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Writes<'a> {
-    /// The first write, already decoded, because most records have only one.
+    /// The first write, kept decoded because most records have only one.
     first: Option<SeenWrite<'a>>,
-    /// Number of the writes after that, and their encoding.
+    /// The number of writes after that, and their encoding.
     left: usize,
     bytes: &'a [u8],
     /// Their place in a large revision; `None` if they are the whole revision.
@@ -66,26 +56,14 @@ pub struct Writes<'a> {
 /// A key and its new version.
 pub type SeenWrite<'a> = (&'a [u8], SeenChange<'a>);
 
-/// As [`Change`], borrowed.
+/// The borrowed form of [`Change`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SeenChange<'a> {
-    /// The key has a value.
-    Put {
-        /// The value.
-        value: &'a [u8],
-        /// Revision at which the key was created.
-        create: Revision,
-        /// Number of puts since then, this one included.
-        version: i64,
-        /// The lease that the key is attached to, or none.
-        lease: LeaseId,
-    },
-    /// A tombstone: the key is deleted.
+    Put { value: &'a [u8], create: Revision, version: i64, lease: LeaseId },
     Delete,
 }
 
 impl Change {
-    /// Borrows the change.
     #[must_use]
     pub fn borrowed(&self) -> SeenChange<'_> {
         match *self {
@@ -105,7 +83,7 @@ impl<'a> SeenChange<'a> {
         }
     }
 
-    /// The lease that the key is attached to from now on, or none.
+    /// The key's lease after the change.
     #[must_use]
     pub fn lease(&self) -> LeaseId {
         match self {
@@ -116,7 +94,7 @@ impl<'a> SeenChange<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// `bytes` must be `count` valid writes.
+    /// `bytes` must hold `count` valid writes.
     pub(super) fn encoded(count: usize, bytes: &'a [u8]) -> Writes<'a> {
         Writes { first: None, left: count, bytes, part: None }
     }
@@ -132,20 +110,19 @@ impl<'a> Writes<'a> {
         (self.part.map_or(0, |part| part.first_sub)..).zip(self)
     }
 
-    /// Whether no write is left.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.first.is_none() && self.left == 0
     }
 
-    /// Approximate size of the writes that are left.
+    /// Approximate size of the remaining writes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         let first = self.first.map_or(0, |(key, change)| key.len() + change.value().len());
         first + self.bytes.len()
     }
 
-    /// Copies the writes that are left.
+    /// Copies the remaining writes.
     #[must_use]
     pub fn to_vec(self) -> Vec<Write> {
         let owned = self.map(|(key, change)| {
@@ -177,17 +154,15 @@ impl<'a> Iterator for Writes<'a> {
     }
 }
 
-/// The part of a large revision in a log entry, if it has one. A part is always alone in its entry. O(1).
+/// Returns the part header if the log entry holds part of a large revision. A part never shares its
+/// entry. O(1).
 #[must_use]
 pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
     Reader::new(entry.strip_prefix(&[PART])?).part().ok()
 }
 
 impl<'a> Reader<'a> {
-    /// The next record, or `None` at the end.
-    ///
-    /// # Errors
-    /// [`Malformed`] if the bytes are not a record.
+    /// Decodes the next record, or returns `None` at the end.
     pub fn record(&mut self) -> Result<Option<Seen<'a>>, Malformed> {
         if self.is_at_end() {
             return Ok(None);
@@ -249,7 +224,7 @@ impl<'a> Reader<'a> {
                     return Err(self.malformed());
                 }
             }
-            // What follows may have formats that this release does not know.
+            // Later records may use formats that this release does not know.
             Control::Version(version) if version.release > Release::own() => {
                 return Err(Malformed::Newer { tag });
             }

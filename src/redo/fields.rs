@@ -1,10 +1,11 @@
-//! How redo records, and the messages between members, are written. Each type says it once, for both directions.
+//! The binary encoding of redo records and peer messages. Each type declares its format once, for
+//! both encoding and decoding.
 //!
 //! ```text
-//! number              LEB128 varint; one that can be negative as its two's complement, which is long, but rare
+//! number              LEB128 varint; negatives use two's complement, which is long but rare
 //! bytes, text         length, then the bytes; the same for a protobuf message
 //! list, option        count, then the items; an option is a list of at most one
-//! struct, enum        its fields in a fixed order; before them the tag of the variant
+//! struct, enum        the fields in a fixed order, preceded by the variant's tag for an enum
 //! ```
 
 use std::sync::Arc;
@@ -17,30 +18,23 @@ use super::Malformed;
 use crate::keys::{CoreId, KeyRange, LaneId, LeaseId, Revision};
 use crate::release::{ClusterVersion, Downgrade, Release};
 
-/// A value that can be a part of a record or a message.
+/// A value that can be encoded in a record or message.
 pub trait Field: Sized {
-    /// Appends the value.
+    /// Appends the encoded value.
     fn put(&self, out: &mut Vec<u8>);
 
-    /// Reads the value.
-    ///
-    /// # Errors
-    /// [`Malformed`] if there is none.
+    /// Decodes a value.
     fn get(from: &mut Reader<'_>) -> Result<Self, Malformed>;
 }
 
-/// An enum whose variants are told apart by a tag.
+/// An enum whose variants are identified by a tag.
 pub trait Tagged: Sized {
-    /// The tag of this variant.
     fn tag(&self) -> u8;
 
-    /// Appends the fields of this variant.
+    /// Appends the variant's fields, without the tag.
     fn put_fields(&self, out: &mut Vec<u8>);
 
-    /// Reads the fields of the variant with this tag.
-    ///
-    /// # Errors
-    /// [`Malformed`] if there is no such variant, or its fields are not there.
+    /// Decodes the fields of the variant with this tag. Fails if the tag is unknown.
     fn get_fields(tag: u8, from: &mut Reader<'_>) -> Result<Self, Malformed>;
 }
 
@@ -56,7 +50,7 @@ impl<T: Tagged> Field for T {
     }
 }
 
-/// Implements [`Field`] for structs with these fields, in the order in which they are written.
+/// Implements [`Field`] for structs, encoding the fields in the order listed.
 macro_rules! fields {
     ($($name:ident { $($field:tt),+ $(,)? })+) => { $(
         impl $crate::redo::fields::Field for $name {
@@ -75,8 +69,8 @@ macro_rules! fields {
     )+ };
 }
 
-/// Implements [`Tagged`] for an enum whose variants have these tags. A variant after `flat` contains an enum that has
-/// tags of its own, and those after `never` are not written.
+/// Implements [`Tagged`] for an enum. Variants listed after `flat` wrap an enum with its own tags.
+/// Those after `never` are never encoded.
 macro_rules! variants {
     ($name:ident {
         $($tag:literal $variant:ident $(($($item:ident),+))? $({ $($field:ident),+ })?,)+
@@ -88,7 +82,7 @@ macro_rules! variants {
                 match self {
                     $($name::$variant { .. } => $tag,)+
                     $($($name::$flat(inner) => inner.tag(),)+)?
-                    $($($name::$never { .. } => unreachable!("other members do not need it"),)+)?
+                    $($($name::$never { .. } => unreachable!("this variant is never encoded"),)+)?
                 }
             }
 
@@ -125,7 +119,7 @@ macro_rules! variants {
     };
 }
 
-/// Implements [`Field`] for types that are written as others are.
+/// Implements [`Field`] for a type by converting it to and from another.
 macro_rules! written_as {
     ($($name:ty as $other:ty: $to:expr, $from:expr;)+) => { $(
         impl $crate::redo::fields::Field for $name {
@@ -148,7 +142,7 @@ macro_rules! written_as {
 
 pub(crate) use {fields, variants, written_as};
 
-/// Appends a number.
+/// Appends a varint.
 #[inline]
 pub fn number(out: &mut Vec<u8>, mut n: u64) {
     while n > 0x7f {
@@ -158,14 +152,14 @@ pub fn number(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-/// Appends bytes and their length.
+/// Appends a length-prefixed byte string.
 #[inline]
 pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     number(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Reads fields one after the other, in place.
+/// A zero-copy decoder of consecutive fields.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     pub(super) bytes: &'a [u8],
@@ -173,13 +167,12 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads `bytes` from the beginning.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader::from(bytes, 0)
     }
 
-    /// Reads `bytes` from `at` on.
+    /// Starts reading at offset `at`.
     #[must_use]
     pub fn from(bytes: &'a [u8], at: usize) -> Reader<'a> {
         Reader { bytes, at }
@@ -191,22 +184,17 @@ impl<'a> Reader<'a> {
         self.at
     }
 
-    /// Whether everything was read.
     #[must_use]
     pub fn is_at_end(&self) -> bool {
         self.at == self.bytes.len()
     }
 
-    /// The error for what was read last.
+    /// An error at the current offset.
     #[must_use]
     pub fn malformed(&self) -> Malformed {
         Malformed::At { offset_bytes: self.at }
     }
 
-    /// Reads a byte, such as a tag.
-    ///
-    /// # Errors
-    /// [`Malformed`] at the end.
     #[inline]
     pub fn byte(&mut self) -> Result<u8, Malformed> {
         let byte = *self.bytes.get(self.at).ok_or_else(|| self.malformed())?;
@@ -214,10 +202,7 @@ impl<'a> Reader<'a> {
         Ok(byte)
     }
 
-    /// Reads a number.
-    ///
-    /// # Errors
-    /// [`Malformed`] if there is none.
+    /// Reads a varint.
     #[inline]
     pub fn number(&mut self) -> Result<u64, Malformed> {
         let mut n = 0;
@@ -231,10 +216,7 @@ impl<'a> Reader<'a> {
         Err(self.malformed())
     }
 
-    /// Reads bytes without copying them.
-    ///
-    /// # Errors
-    /// [`Malformed`] if they end too early.
+    /// Reads a length-prefixed byte string without copying it.
     #[inline]
     pub fn string(&mut self) -> Result<&'a [u8], Malformed> {
         let len = self.count()?;
@@ -243,8 +225,8 @@ impl<'a> Reader<'a> {
         Ok(&self.bytes[from..self.at])
     }
 
-    /// Reads how many bytes or items follow. Each of them has at least one byte, so a wrong count never allocates much
-    /// memory.
+    /// Reads a length or item count. Every item takes at least one byte, so the count is checked
+    /// against the remaining input and cannot cause a huge allocation.
     #[inline]
     pub(super) fn count(&mut self) -> Result<usize, Malformed> {
         let count = self.number()?;
@@ -294,7 +276,7 @@ impl Field for u64 {
     }
 }
 
-/// Bytes and texts are copied, because they are kept for longer than what they are read from.
+/// Byte strings and text are copied, because they outlive the input buffer.
 macro_rules! strings {
     ($($name:ty: $from:expr;)+) => { $(
         impl Field for $name {
@@ -360,7 +342,8 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
-/// Users and roles that were deleted are empty. Others never are, since they have a name.
+/// A deleted user or role is encoded as an empty message. An existing one is never empty, since it
+/// has a name.
 macro_rules! deletable {
     ($($name:ty),+) => { $(
         impl Field for Option<$name> {

@@ -1,8 +1,9 @@
-//! Encodes and decodes redo records, which are the data of Raft entries (`docs/formats.md`, section "Redo").
+//! Redo records, which form the payload of Raft entries. The format is specified in
+//! `docs/formats.md`, section "Redo".
 //!
-//! A record has the result of a request, not the request: "in revision 41, key `a` got this value".
-//! One Raft entry holds the records of one turn, one after the other. Numbers are LEB128 varints,
-//! byte strings begin with their length.
+//! A record holds a request's result rather than the request itself: "at revision 41, key `a` got
+//! this value". A Raft entry is the concatenation of one turn's records. Integers are LEB128
+//! varints, and byte strings are length-prefixed.
 
 mod chunks;
 mod decode;
@@ -23,103 +24,95 @@ use crate::keys::{LaneId, LeaseId, Revision};
 use crate::release::{ClusterVersion, RECORDS, Release};
 use fields::{Field, Tagged, number, string};
 
-/// One key that a record changes. Its index in the record is its sub-revision.
+/// A change to one key. Its index in the record is its sub-revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Write {
-    /// The key.
     pub key: Bytes,
-    /// Its new version.
     pub change: Change,
 }
 
 /// The new version of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// The key has a value.
     Put {
-        /// The value.
         value: Bytes,
         /// Revision at which the key was created.
         create: Revision,
-        /// Number of puts since then, this one included.
+        /// Number of puts since then, including this one.
         version: i64,
-        /// The lease that the key is attached to, or none.
         lease: LeaseId,
     },
-    /// A tombstone: the key is deleted.
     Delete,
 }
 
-/// One record of a lane.
+/// A record in a lane's log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
-    /// A transaction that wrote: one revision, any number of keys.
+    /// A write transaction: one revision, any number of keys.
     Write {
-        /// Its revision.
         revision: Revision,
-        /// The keys it changed, by sub-revision.
+        /// In sub-revision order.
         writes: Vec<Write>,
     },
-    /// A change of control state (lane 0).
+    /// A control state change (lane 0).
     Control {
-        /// The revision counter when the record was proposed: its position in the revision order (R13).
+        /// The revision counter when the record was proposed, which orders it among the writes
+        /// (R13).
         stamp: Revision,
-        /// The change.
         control: Control,
     },
-    /// A lease ended; all its keys are deleted in one revision.
+    /// A lease was revoked or expired. Its keys are deleted in one revision.
     Revoke {
-        /// The revision, or only a stamp if the lease had no key.
+        /// The revision, or a stamp if the lease had no keys.
         at: Revision,
-        /// The lease.
         lease: LeaseId,
-        /// Tombstones of its keys; empty means that `at` is a stamp.
+        /// Tombstones for its keys.
         writes: Vec<Write>,
     },
-    /// Changes nothing. A leader logs it in every lane after a change of the members: to commit it, a lane needs
-    /// a quorum of the new ones (R15).
-    NoOp {
-        /// The epoch.
-        epoch: u64,
-    },
-    /// Begins an epoch: records of earlier epochs with a revision above `cut` are void (lane 0, R5).
+    /// A leader logs this in every lane after a membership change, because committing it proves
+    /// that the lane has a quorum under the new membership (R15).
+    NoOp { epoch: u64 },
+    /// Starts an epoch. Records of earlier epochs with a revision above `cut` are void (lane 0,
+    /// R5).
     Epoch {
-        /// The epoch.
         epoch: u64,
-        /// P of R5.
+        /// The resume revision (P in R5).
         cut: Revision,
-        /// Per lane the index and term of the entry that opens the epoch there.
+        /// For each lane, the index and term of the entry that opens the epoch.
         barriers: Vec<(u64, u64)>,
     },
-    /// The new list of members (lane 0). It counts as soon as it is committed, and no epoch voids it (R15).
+    /// A new membership (lane 0). It takes effect as soon as it is committed, and no epoch voids it
+    /// (R15).
     Members(Configuration),
 }
 
-/// The list of members.
+/// The cluster membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configuration {
-    /// Grows by one with each change.
+    /// Incremented by each change.
     pub version: u64,
-    /// All members, in the order of their numbers.
+    /// Sorted by ID.
     pub members: Vec<pb::Member>,
-    /// Members that will vote as soon as they have caught up. Until then they count as learners.
+    /// Members that become voters once they have caught up. Until then they are treated as
+    /// learners.
     pub joining: Vec<u64>,
-    /// The marks of the members' data directories, as far as they are known. Each directory has its own random mark.
+    /// The known directory IDs, by member ID. Each data directory has its own random ID.
     pub marks: BTreeMap<u64, u64>,
-    /// The mark of the directory in which the first list with marks was made. So it differs between two clusters that
-    /// were made with the same flags. 0 in a list without marks.
+    /// The incarnation ID: the ID of the directory in which the first membership with directory IDs
+    /// was created. It distinguishes clusters created with the same flags. 0 if `marks` is not in
+    /// use yet.
     pub birth: u64,
 }
 
 impl Configuration {
-    /// A cluster of one member, of which only the number is known.
+    /// A single-member cluster, with only the member ID filled in.
     #[must_use]
     pub fn single(id: u64) -> Configuration {
         let members = vec![pb::Member { id, ..Default::default() }];
         Configuration { members, ..Configuration::default() }
     }
 
-    /// Whether the members differ, and one of them has a vote.
+    /// Whether the member IDs are non-zero, sorted and unique, and at least one member is a voter.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let votes = |it: &pb::Member| !it.is_learner && !self.joining.contains(&it.id);
@@ -128,8 +121,10 @@ impl Configuration {
             && self.members.is_sorted_by(|a, b| a.id < b.id)
     }
 
-    /// Whether this list is newer than the one that a member has. A new member begins with a list of the cluster, but
-    /// without marks: that one never replaces a list with marks, and is replaced by the same version with them.
+    /// Whether this membership supersedes `known`.
+    ///
+    /// A new member starts with a membership that has no directory IDs. Such a membership never
+    /// supersedes one that has them, and is superseded by the same version with them.
     #[must_use]
     pub fn replaces(&self, known: &Configuration) -> bool {
         match (self.birth != 0, known.birth != 0) {
@@ -140,77 +135,73 @@ impl Configuration {
     }
 }
 
-/// The kind of the alarm that the disk of a member is full. etcd has none for that.
+/// Alarm type for a member's full disk, which has no etcd equivalent.
 pub const FULL_DISK: i32 = i32::MIN;
 
-/// The kind of alarm that is raised while this cluster follows another one. It belongs to member 0.
+/// Alarm type raised, for member 0, while this cluster is a standby.
 pub const FOLLOWS: i32 = i32::MIN + 1;
 
-/// Whether only the cluster itself raises and clears alarms of this kind. Clients and backups must not.
+/// Whether alarms of this type may be raised and cleared only by the cluster itself, not by clients
+/// or backups.
 #[must_use]
 pub fn is_internal_alarm(kind: i32) -> bool {
     matches!(kind, FULL_DISK | FOLLOWS)
 }
 
-/// Changes of control state that touch no key.
+/// Control state changes that touch no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Control {
-    /// A lease is granted.
+    /// Grants a lease.
     Grant {
-        /// Its number.
         lease: LeaseId,
-        /// Time to live in seconds.
         ttl_s: i64,
     },
-    /// How many seconds leases had left; 0 means their whole time to live.
+    /// Remaining lease TTLs in seconds; 0 means the full TTL.
     Remaining(Vec<(LeaseId, i64)>),
-    /// History below this revision is compacted.
+    /// Compacts the history below this revision.
     Compact(Revision),
-    /// An alarm of a member is raised or ended.
+    /// Raises or clears a member's alarm.
     Alarm {
-        /// The member's number, as the caller gave it.
+        /// The member ID, as given by the caller.
         member: u64,
-        /// etcd's number of the kind of alarm, or [`FULL_DISK`].
+        /// etcd's alarm type, or [`FULL_DISK`].
         alarm: i32,
-        /// Whether it is raised.
+        /// True to raise, false to clear.
         on: bool,
     },
     /// The range map.
     Map {
-        /// Grows by one with each change.
+        /// Incremented by each change.
         version: u64,
-        /// First key of each range and the lane that owns it, ascending. The first range begins at the empty key.
+        /// Each range's first key and owning lane, in ascending order. The first range starts at
+        /// the empty key.
         ranges: Vec<(Bytes, LaneId)>,
     },
-    /// Users and roles change.
     Auth(Auth),
     /// A member's name and client URLs.
     Member(pb::Member),
-    /// The version of the cluster.
     Version(ClusterVersion),
 }
 
 /// Users or roles by name, each with its new record, or `None` if it was deleted.
 pub type Changes<T> = Vec<(Bytes, Option<T>)>;
 
-/// Users and roles that changed. A record that lists all of them rebuilds the whole auth store.
+/// A change to users and roles. A record that lists all of them rebuilds the entire auth store.
 ///
-/// A deleted role is also removed from all users; the record does not list these users.
+/// Deleting a role also revokes it from all users, without listing them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
-    /// Whether authentication is enabled from now on.
+    /// Whether auth is enabled after the change.
     pub enabled: bool,
-    /// The auth revision from now on; 0 counts as 1.
+    /// The auth revision after the change; 0 is treated as 1.
     pub revision: u64,
-    /// Users by name.
     pub users: Changes<User>,
-    /// Roles by name.
     pub roles: Changes<Role>,
 }
 
 impl Auth {
-    /// A number that is higher after each change. The revision alone is not: as in etcd, to enable authentication does not
-    /// raise it.
+    /// A number that increases with every change. The revision alone does not: as in etcd, enabling
+    /// auth leaves it unchanged.
     #[must_use]
     pub fn version(&self) -> i128 {
         2 * i128::from(self.revision.max(1)) + i128::from(self.enabled)
@@ -219,7 +210,7 @@ impl Auth {
 
 fields::fields! { Auth { enabled, revision, users, roles } }
 
-// The tags are those of the records. The stamp comes after the tag.
+// These are record tags. The stamp follows the tag.
 fields::variants! { Control {
     3 Grant { lease, ttl_s },
     4 Remaining(leases),
@@ -243,7 +234,7 @@ impl Record {
         }
     }
 
-    /// The revision that the record took from the revision counter, if it took one.
+    /// The revision that the record allocated, if any.
     #[must_use]
     pub fn revision(&self) -> Option<Revision> {
         match self {
@@ -261,14 +252,15 @@ const EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
 const MARKED_MEMBERS: u8 = 13;
 const PART: u8 = 15;
-/// A grant, and the same with one more number, which has no meaning.
+/// The tag of a grant, and of the simulated next release's grant, which has an extra dummy field.
 #[cfg(any(test, feature = "sim", feature = "next-release"))]
 const GRANTS: [u8; 2] = [3, 20];
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 
-/// Appends one put to a record begun with [`begin_write`]. Does not need a [`Write`], which would copy the value.
+/// Appends a put to a record started with [`begin_write`]. Avoids building a [`Write`], which would
+/// copy the value.
 pub fn put(
     out: &mut Vec<u8>,
     key: &[u8],
@@ -285,14 +277,14 @@ pub fn put(
     lease.put(out);
 }
 
-/// Begins a [`Record::Write`] of `count` keys; each must follow by [`put`] or [`delete`].
+/// Starts a [`Record::Write`]. Must be followed by `count` calls to [`put`] or [`delete`].
 pub fn begin_write(out: &mut Vec<u8>, revision: Revision, count: usize) {
     out.push(WRITE);
     revision.put(out);
     number(out, count as u64);
 }
 
-/// Appends one tombstone to a record begun with [`begin_write`].
+/// Appends a tombstone to a record started with [`begin_write`].
 pub fn delete(out: &mut Vec<u8>, key: &[u8]) {
     out.push(DELETE);
     string(out, key);
@@ -312,10 +304,10 @@ fn write(out: &mut Vec<u8>, write: &Write) {
     }
 }
 
-/// Appends a record to a batch that members of `release` must be able to read.
+/// Appends a record in a format that members running `release` can read.
 ///
 /// # Panics
-/// If they do not know the record. The caller must not use it before the cluster has that version.
+/// If that release does not know the record type. Callers must check the cluster version first.
 pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
     let from = out.len();
     match record {

@@ -73,7 +73,7 @@ fn owned(seen: Seen<'_>) -> Record {
 }
 
 #[test]
-fn a_batch_reads_back_as_it_was_written() {
+fn records_round_trip() {
     let records = samples();
     let mut bytes = Vec::new();
     records.iter().for_each(|record| encode(&mut bytes, record, Release::OWN));
@@ -86,19 +86,19 @@ fn a_batch_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn a_cut_batch_is_malformed_and_never_a_panic() {
+fn a_truncated_record_is_an_error_not_a_panic() {
     for record in samples() {
         let mut bytes = Vec::new();
         encode(&mut bytes, &record, Release::OWN);
         for cut in 1..bytes.len() {
             let read = Reader::new(&bytes[..cut]).record();
-            assert!(read.is_err(), "{record:?} cut at {cut}");
+            assert!(read.is_err(), "{record:?} truncated to {cut}");
         }
     }
 }
 
 #[test]
-fn each_record_is_one_line_for_people_without_values_and_passwords() {
+fn records_display_as_one_line_without_values_or_passwords() {
     let mut bytes = Vec::new();
     samples().iter().for_each(|record| encode(&mut bytes, record, Release::OWN));
     let mut reader = Reader::new(&bytes);
@@ -108,8 +108,8 @@ fn each_record_is_one_line_for_people_without_values_and_passwords() {
         lines,
         [
             r#"write at 200: put "a" (0 bytes, lease fffffffffffffffb), delete "gone""#,
-            r#"end of lease at 9: 4d, delete "gone""#,
-            "end of lease at 9: 4e",
+            r#"lease revoked at 9: 4d, delete "gone""#,
+            "lease revoked at 9: 4e",
             "lease at 3: 7fffffffffffffff for 60 s",
             "remaining times at 3: 1 5 s, 2 all",
             "compaction at 4: below 4",
@@ -125,7 +125,7 @@ fn each_record_is_one_line_for_people_without_values_and_passwords() {
 }
 
 #[test]
-fn a_record_of_a_newer_release_is_named() {
+fn a_record_from_a_newer_release_is_reported_as_such() {
     let newer = Release::OWN.newest(RECORDS) + 1;
     let read = |bytes: &[u8]| Reader::new(bytes).record().map(|_| ());
     assert_eq!(read(&[newer, 1, 1]), Err(Malformed::Newer { tag: newer }));

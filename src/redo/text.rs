@@ -1,5 +1,5 @@
-//! Redo records as text for people: one short line each. Values and passwords are not shown, only
-//! their sizes or nothing.
+//! Formats redo records as one human-readable line each. Values are shown only by size, and
+//! passwords not at all.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use super::{Auth, Configuration, Control, FOLLOWS, FULL_DISK, Part, Record, Seen
 use crate::keys::{LeaseId, Revision, ShownKey};
 use crate::release::{ClusterVersion, Downgrade};
 
-/// Of longer lists, only this many items are shown.
+/// Longer lists are truncated to this many items.
 const ITEMS_MAX: usize = 8;
 
 impl Seen<'_> {
@@ -38,7 +38,7 @@ impl fmt::Display for Seen<'_> {
                 list(out, *writes, change)
             }
             Seen::Revoke { at, lease, writes } => {
-                write!(out, "end of lease at {at}: {:x}", lease.0)?;
+                write!(out, "lease revoked at {at}: {:x}", lease.0)?;
                 out.write_str(if writes.is_empty() { "" } else { ", " })?;
                 list(out, *writes, change)
             }
@@ -55,7 +55,7 @@ impl fmt::Display for Seen<'_> {
     }
 }
 
-/// Writes the first items of a list, and how many follow.
+/// Writes the first items of a list, and the number omitted.
 fn list<T>(
     out: &mut fmt::Formatter<'_>,
     mut items: impl Iterator<Item = T>,
@@ -106,7 +106,7 @@ fn show_control(out: &mut fmt::Formatter<'_>, stamp: Revision, control: &Control
                 Err(_) if *alarm == FOLLOWS => "follows another cluster",
                 Err(_) => "unknown",
             };
-            let what = if *on { "raised" } else { "ended" };
+            let what = if *on { "raised" } else { "cleared" };
             write!(out, "alarm at {stamp}: {kind} of member {member:x} {what}")
         }
         Control::Map { version, ranges } => {
@@ -131,7 +131,7 @@ fn show_control(out: &mut fmt::Formatter<'_>, stamp: Revision, control: &Control
     }
 }
 
-/// Users and roles have only their names here.
+/// Shows users and roles by name only.
 fn show_auth(out: &mut fmt::Formatter<'_>, stamp: Revision, auth: &Auth) -> fmt::Result {
     let Auth { enabled, revision, users, roles } = auth;
     let state = if *enabled { "enabled" } else { "disabled" };
