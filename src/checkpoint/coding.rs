@@ -1,22 +1,20 @@
-//! Reads and writes the numbers and strings of a manifest.
+//! Encoding and decoding of the integers and byte strings in a manifest.
 
 use bytes::{Buf, BufMut};
 
-/// The bytes end too early, or are not valid in this format.
+/// The input is truncated or invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed at byte {offset_bytes}")]
 pub struct Malformed {
-    /// Where reading stopped.
     pub offset_bytes: usize,
 }
 
-/// Appends a string: its length in four bytes, then itself.
+/// Appends a byte string with a four-byte length prefix.
 pub(super) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     out.put_u32_le(u32::try_from(string.len()).expect("keys and control records are below 4 GiB"));
     out.put_slice(string);
 }
 
-/// Reads fields one after the other.
 pub(super) struct Reader<'a> {
     rest: &'a [u8],
     len: usize,
@@ -50,8 +48,8 @@ impl<'a> Reader<'a> {
         Ok(string)
     }
 
-    /// Reads the number of items (four bytes), then the items. An item has at least `least_bytes`, so that a
-    /// wrong number is found before memory is allocated.
+    /// Reads a four-byte count, then that many items. `least_bytes` is the minimum item size, used
+    /// to reject a bogus count before allocating.
     pub(super) fn many<T>(
         &mut self,
         least_bytes: usize,
@@ -62,7 +60,7 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| one(self)).collect()
     }
 
-    /// Checks that all bytes were read.
+    /// Fails if there are trailing bytes.
     pub(super) fn end(&self) -> Result<(), Malformed> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.malformed()) }
     }

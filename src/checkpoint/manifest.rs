@@ -1,5 +1,4 @@
-//! The manifest of a checkpoint: its revision, its cut in every lane, the control state, and the list of
-//! its blocks.
+//! The checkpoint manifest: revision, per-lane cuts, control state and block list.
 //!
 //! ```text
 //! offset  size  field, little-endian
@@ -7,7 +6,7 @@
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
 //!     12     4  version     1
 //!     16     8  bytes       of the whole manifest
-//!     24     8  number      of the checkpoint; one more than the one before
+//!     24     8  number      of the checkpoint, consecutive
 //!     32     8  cluster
 //!     40     8  member
 //!     48     8  revision    R: the checkpoint contains everything up to this revision
@@ -17,9 +16,10 @@
 //!      .     …  blocks      count (4), then each as below, in key order
 //! ```
 //!
-//! A block: file (8), offset (8), length (4), crc32c (4), keys (4), live keys (4), versions (4), keys with a lease (4), bytes of
-//! keys and values (8), oldest revision (8), newest revision (8), the lowest compaction that would remove something (8), first
-//! key (length in 4, then itself).
+//! Each block entry: file (8), offset (8), length (4), crc32c (4), keys (4), live keys (4),
+//! versions (4), leased keys (4), key and value bytes (8), oldest revision (8), latest revision
+//! (8), lowest compaction revision that would remove anything (8), first key (4-byte length, then
+//! the key).
 
 use bytes::BufMut;
 
@@ -35,56 +35,52 @@ const CRC_AT: usize = 8;
 const COVERED_FROM: usize = 12;
 const BYTES_AT: usize = 16;
 const HEAD_BYTES: usize = 24;
-/// A block with an empty first key.
+/// Encoded size of a block entry, excluding the bytes of its first key.
 const BLOCK_BYTES: usize = 76;
 
 /// Everything in a checkpoint except the keys, which are in the blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Manifest {
-    /// One more than that of the member's previous checkpoint.
+    /// Increases by one with each checkpoint of this member.
     pub number: u64,
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: u64,
-    /// The member that made the checkpoint.
+    /// The ID of the member that took the checkpoint.
     pub member: u64,
     /// R: the blocks contain exactly the versions up to this revision.
     pub at: Revision,
     /// The revision of the last compaction.
     pub compacted: Revision,
-    /// Per lane the last entry such that the checkpoint contains all records up to it.
+    /// For each lane, the last entry up to which the checkpoint contains every record.
     pub cuts: Vec<Cut>,
-    /// Redo records that turn an empty control state into one that has all records up to the cut of lane 0, and perhaps
-    /// later ones.
+    /// Redo records that rebuild the control state from empty. The result reflects every record up
+    /// to lane 0's cut, and possibly later ones.
     pub control: Vec<u8>,
     /// The blocks, in key order.
     pub blocks: Vec<BlockRef>,
 }
 
-/// Why a manifest cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// The bytes do not begin like a manifest.
+    /// The magic number does not match.
     #[error("it is not the manifest of a checkpoint")]
     Foreign,
     /// Written by a later release.
-    #[error("format {found} is newer than this release knows (up to {newest})", newest = Manifest::VERSION)]
-    Newer {
-        /// The format of the manifest.
-        found: u32,
-    },
+    #[error("format {found} is newer than this release supports (up to {newest})", newest = Manifest::VERSION)]
+    Newer { found: u32 },
     /// The checksum or the length is wrong.
-    #[error("it is damaged: {0}")]
+    #[error("it is corrupt: {0}")]
     Damaged(&'static str),
-    /// The checksum is right, but the content is not valid.
+    /// The checksum matches, but the content is invalid.
     #[error("its content is not valid: {0}")]
     Malformed(#[from] Malformed),
 }
 
 impl Manifest {
-    /// The newest format that this release knows.
+    /// The latest format this release supports.
     pub const VERSION: u32 = Release::OWN.newest(MANIFESTS) as u32;
 
-    /// The records of the control state, each with its bytes.
+    /// Iterates over the control state's records, each with its encoded bytes.
     pub(super) fn records(&self) -> impl Iterator<Item = (Seen<'_>, &[u8])> {
         let mut records = Reader::new(&self.control);
         std::iter::from_fn(move || {
@@ -94,7 +90,7 @@ impl Manifest {
         })
     }
 
-    /// Members of this release can read the checkpoint: the version that the cluster had when it was made.
+    /// The oldest release that can read this checkpoint: the cluster version when it was taken.
     #[must_use]
     pub fn release(&self) -> Release {
         let versions = self.records().filter_map(|(record, _)| match record {
@@ -104,13 +100,12 @@ impl Manifest {
             _ => None,
         });
         match versions.last().unwrap_or_default() {
-            // The log can still have newer records after the checkpoint.
+            // The log after the checkpoint may still hold records in the newer format.
             ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
             version => version.release,
         }
     }
 
-    /// The bytes of the file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + 256 + self.blocks.len() * 2 * BLOCK_BYTES);
@@ -136,7 +131,7 @@ impl Manifest {
         }
         #[cfg(any(test, feature = "sim", feature = "next-release"))]
         if format > 1 {
-            // A number without a meaning.
+            // A dummy field, to test format upgrades.
             out.put_u64_le(0);
         }
         let bytes = out.len() as u64;
@@ -146,22 +141,19 @@ impl Manifest {
         out
     }
 
-    /// Reads the bytes of the file.
-    ///
-    /// # Errors
-    /// [`ManifestError`]. Wrong lengths in the file cannot cause large allocations.
+    /// Decodes a manifest file. Corrupt length fields cannot cause large allocations.
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         if !bytes.starts_with(MAGIC) {
             return Err(ManifestError::Foreign);
         }
         if bytes.len() < HEAD_BYTES {
-            return Err(ManifestError::Damaged("it is cut short"));
+            return Err(ManifestError::Damaged("it is truncated"));
         }
         let mut head = coding::Reader::new(&bytes[CRC_AT..HEAD_BYTES]);
         let (crc, version, len) = (head.u32()?, head.u32()?, head.u64()?);
         if crc32c::crc32c(&bytes[COVERED_FROM..]) != crc {
             let cut = len > bytes.len() as u64;
-            let why = if cut { "it is cut short" } else { "its checksum is wrong" };
+            let why = if cut { "it is truncated" } else { "its checksum is wrong" };
             return Err(ManifestError::Damaged(why));
         }
         if version > Release::own().newest(MANIFESTS).into() {
@@ -191,7 +183,7 @@ impl Manifest {
 }
 
 fn count(len: usize) -> u32 {
-    u32::try_from(len).expect("lanes and blocks are counted in millions at most")
+    u32::try_from(len).expect("lane and block counts fit in a u32")
 }
 
 fn put_block(out: &mut Vec<u8>, block: &BlockRef) {

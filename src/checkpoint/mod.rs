@@ -1,6 +1,7 @@
-//! The manifest of a checkpoint, and the format of a backup. The blocks are defined in
-//! [`mvcc::base`](crate::mvcc). The engine (`engine::checkpoint`) decides when a checkpoint is made;
-//! `storage` writes the files.
+//! The checkpoint manifest and the backup format.
+//!
+//! The block format is defined in [`mvcc::base`](crate::mvcc). The engine (`engine::checkpoint`)
+//! decides when to take a checkpoint, and `storage` writes the files.
 
 mod coding;
 mod join;

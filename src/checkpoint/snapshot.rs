@@ -1,4 +1,5 @@
-//! A checkpoint as one stream of bytes, for a backup: the manifest, then the blocks that it names.
+//! The backup format: a checkpoint as a single byte stream, with the manifest followed by its
+//! blocks.
 //!
 //! ```text
 //! offset  size  field, little-endian
@@ -9,10 +10,11 @@
 //!     24     8  bytes     of the whole stream, without the digest that the API appends
 //!     32  4064  zero
 //!   4096     …  the manifest, zeros up to the next multiple of 4096; its blocks are in file 0, which is this one
-//!      .     …  blocks, each at the offset that the manifest says (a multiple of 4096), zeros between them
+//!      .     …  blocks, each at the offset given in the manifest (a multiple of 4096), zeros between them
 //! ```
 //!
-//! Such a file can be mapped and read in place. The API appends the SHA-256 of the stream, as etcd does.
+//! Such a file can be mapped and read in place. The API appends the SHA-256 of the stream, as etcd
+//! does.
 
 use bytes::BufMut;
 
@@ -22,26 +24,25 @@ use super::{Manifest, ManifestError};
 const MAGIC: &[u8; 8] = b"coredsnp";
 const VERSION: u32 = 1;
 
-/// Blocks and manifest begin at multiples of this.
+/// Alignment of the manifest and of each block.
 pub const ALIGN_BYTES: u64 = 4096;
 
 const HEAD_BYTES: usize = 4096;
 
-/// [`Snapshot::is_one`] and [`Snapshot::manifest_bytes`] need this many bytes from the beginning of a
-/// file.
+/// The number of leading bytes that [`Snapshot::is_one`] and [`Snapshot::manifest_bytes`] need.
 pub const HEAD: usize = HEAD_BYTES;
 
-/// The layout of a stream.
+/// The layout of a backup stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
-    /// The manifest, with the offsets of the blocks in the stream.
+    /// The manifest, with block offsets relative to the stream.
     pub manifest: Manifest,
     /// Length of the stream.
     pub bytes: u64,
 }
 
 impl Snapshot {
-    /// The layout for a checkpoint. Block k of `manifest` is block k of the stream.
+    /// Lays out a checkpoint as a stream, keeping the block order of `manifest`.
     #[must_use]
     pub fn of(manifest: &Manifest) -> Snapshot {
         let mut manifest = manifest.clone();
@@ -55,7 +56,7 @@ impl Snapshot {
         Snapshot { manifest, bytes: at }
     }
 
-    /// The stream up to the first block.
+    /// Encodes everything before the first block.
     #[must_use]
     pub fn head(&self) -> Vec<u8> {
         let manifest = self.manifest.encode();
@@ -73,29 +74,23 @@ impl Snapshot {
         out
     }
 
-    /// Whether a file that begins with `head` has this format.
+    /// Whether `head` starts with the backup magic number.
     #[must_use]
     pub fn is_one(head: &[u8]) -> bool {
         head.starts_with(MAGIC)
     }
 
-    /// Offset and length of the manifest, from the first [`HEAD`] bytes.
-    ///
-    /// # Errors
-    /// [`ManifestError`].
+    /// Returns the manifest's offset and length, given the first [`HEAD`] bytes.
     pub fn manifest_bytes(head: &[u8]) -> Result<(usize, usize), ManifestError> {
         let (at, len, _) = read_head(head)?;
         Ok((at, len))
     }
 
-    /// Reads the beginning of a stream: at least up to the end of the manifest.
-    ///
-    /// # Errors
-    /// [`ManifestError`].
+    /// Decodes the start of a stream. `bytes` must include the whole manifest.
     pub fn decode(bytes: &[u8]) -> Result<Snapshot, ManifestError> {
         let (at, len, total) = read_head(bytes)?;
         let end = at.checked_add(len).filter(|end| *end <= bytes.len());
-        let end = end.ok_or(ManifestError::Damaged("it is cut short"))?;
+        let end = end.ok_or(ManifestError::Damaged("it is truncated"))?;
         let manifest = Manifest::decode(&bytes[at..end])?;
         let snapshot = Snapshot { manifest, bytes: total };
         if Snapshot::of(&snapshot.manifest) != snapshot {
@@ -109,7 +104,7 @@ fn read_head(bytes: &[u8]) -> Result<(usize, usize, u64), ManifestError> {
     if !Snapshot::is_one(bytes) {
         return Err(ManifestError::Foreign);
     }
-    let head = bytes.get(..HEAD_BYTES).ok_or(ManifestError::Damaged("it is cut short"))?;
+    let head = bytes.get(..HEAD_BYTES).ok_or(ManifestError::Damaged("it is truncated"))?;
     let mut reader = Reader::new(&head[8..32]);
     let (crc, version) = (reader.u32()?, reader.u32()?);
     if crc32c::crc32c(&head[12..]) != crc {

@@ -35,7 +35,7 @@ fn manifest() -> Manifest {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn a_manifest_round_trips() {
     let manifest = manifest();
     assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
     let empty = Manifest::default();
@@ -43,7 +43,7 @@ fn what_is_written_is_read() {
 }
 
 #[test]
-fn no_flipped_bit_and_no_cut_passes() {
+fn bit_flips_and_truncation_are_detected() {
     let bytes = manifest().encode();
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes.clone();
@@ -58,7 +58,7 @@ fn no_flipped_bit_and_no_cut_passes() {
 }
 
 #[test]
-fn a_newer_format_is_named() {
+fn a_newer_format_is_reported_with_its_version() {
     let mut bytes = manifest().encode();
     bytes[12] = 9;
     let crc = crc32c::crc32c(&bytes[12..]);
@@ -68,7 +68,7 @@ fn a_newer_format_is_named() {
 }
 
 #[test]
-fn a_stream_says_where_its_blocks_are() {
+fn a_backup_header_locates_its_blocks() {
     let snapshot = Snapshot::of(&manifest());
     let head = snapshot.head();
     assert_eq!(Snapshot::decode(&head), Ok(snapshot.clone()));
@@ -96,7 +96,7 @@ fn with(at: i64, cuts: [u64; 3]) -> Manifest {
 #[test]
 fn two_members_that_are_each_ahead_of_the_other_can_continue() {
     let sends = |manifest: &Manifest, needs| manifest.has(&needs, Revision::MAX);
-    // Each has forgotten entries that the other one lacks, in another lane.
+    // Each has discarded entries that the other is missing, in different lanes.
     let (older, newer) = (with(7, [4, 9, 2]), with(8, [4, 5, 6]));
     assert!(sends(&older, newer.needs().with(LaneId(1), 8)), "its cuts are enough");
     assert_eq!(Manifest::join(Some(&newer), older.clone()), (with(8, [4, 9, 6]), false));
@@ -105,21 +105,21 @@ fn two_members_that_are_each_ahead_of_the_other_can_continue() {
 
     assert!(!sends(&older, newer.needs().with(LaneId(1), 10)), "it does not have that entry");
     assert!(!sends(&older, newer.needs()), "keys are needed, not only cuts");
-    // Control records have no revision, so the newer one may lack some of them.
+    // Control records have no revision, so the checkpoint with the higher revision may miss some.
     let ahead = with(7, [5, 0, 0]);
     assert!(!sends(&newer, ahead.needs().with(LaneId(2), 5)), "a new one has them");
     assert!(!sends(&ahead, newer.needs().with(LaneId(0), 5)), "a new one has the keys");
     // The member that is ahead in lane 0 was elected, and cannot commit without the other one.
     assert!(ahead.has(&newer.needs().with(LaneId(0), 5), Revision(7)));
     let repair = Needs { cuts: vec![4, 0, 0], ..newer.needs() };
-    assert!(!ahead.has(&repair, Revision(7)), "damaged keys need keys");
+    assert!(!ahead.has(&repair, Revision(7)), "a repair needs the keys");
     assert_eq!(Manifest::join(Some(&newer), ahead), (with(8, [5, 5, 6]), false));
     assert_eq!(Manifest::join(None, newer.clone()), (newer, true));
 }
 
 #[test]
-fn a_member_that_takes_a_checkpoint_never_gets_older_users_members_epochs_or_compactions() {
-    // Epoch, version of the list, auth revision and compaction; and the only lease.
+fn joining_never_rolls_back_users_members_epochs_or_compactions() {
+    // The array holds epoch, membership version, auth revision and compaction revision.
     let state = |manifest: Manifest, [epoch, version, revision, compacted]: [u64; 4], lease| {
         let control = |control| Record::Control { stamp: manifest.at, control };
         let records = [
@@ -145,7 +145,7 @@ fn a_member_that_takes_a_checkpoint_never_gets_older_users_members_epochs_or_com
             assert_eq!(joined(theirs, own), newest);
         }
     }
-    // But the users of a cluster that it follows can go back.
+    // On a standby, however, the auth revision may decrease.
     let mut own = state(with(5, [7, 0, 0]), [4; 4], 1);
     let control = Control::Alarm { member: 0, alarm: redo::FOLLOWS, on: true };
     redo::encode(&mut own.control, &Record::Control { stamp: own.at, control }, Release::OLDEST);

@@ -1,4 +1,5 @@
-//! Alarms: which ones are raised for which member, and which requests they forbid. Alarms are raised elsewhere.
+//! The set of active alarms and the requests they forbid. Deciding when to raise one happens
+//! elsewhere.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +10,10 @@ use crate::redo::{FOLLOWS, FULL_DISK};
 use crate::request::{Error, Request};
 use crate::txn::cost;
 
-/// The alarms that are raised, by kind and member. Any number is a valid kind, as in etcd.
+/// The active alarms, as (kind, member ID). Any integer is a valid kind, as in etcd.
 ///
-/// Clients see [`FULL_DISK`] as `NOSPACE`. The cluster ends it by itself, but an operator has to end `NOSPACE`.
-/// They do not see [`FOLLOWS`].
+/// Clients see [`FULL_DISK`] as `NOSPACE`, but the cluster clears it automatically, whereas an
+/// operator must clear `NOSPACE`. [`FOLLOWS`] is hidden from clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms(BTreeSet<(i32, u64)>);
 
@@ -23,8 +24,8 @@ impl FromIterator<pb::AlarmMember> for Alarms {
 }
 
 impl Alarms {
-    /// Raises or ends an alarm of a member. Returns whether that changed anything. The end of `NOSPACE` also ends
-    /// [`FULL_DISK`], because clients see both as one alarm.
+    /// Raises or clears a member's alarm, and returns whether anything changed. Clearing `NOSPACE`
+    /// also clears [`FULL_DISK`], because clients see the two as one alarm.
     pub fn set(&mut self, alarm: i32, member: u64, on: bool) -> bool {
         if on {
             return self.0.insert((alarm, member));
@@ -33,7 +34,7 @@ impl Alarms {
         self.0.remove(&(alarm, member)) || was_full
     }
 
-    /// The alarms as they are logged: kinds and members.
+    /// The (kind, member ID) pairs as logged, including internal kinds.
     pub fn logged(&self) -> impl Iterator<Item = (i32, u64)> {
         self.0.iter().copied()
     }
@@ -44,20 +45,20 @@ impl Alarms {
         self.of(alarm as i32).next().is_some()
     }
 
-    /// Whether this cluster follows another one.
+    /// Whether this cluster is a standby.
     #[must_use]
     pub fn follows(&self) -> bool {
         self.0.contains(&(FOLLOWS, 0))
     }
 
-    /// Whether no lease may expire: in a damaged store nothing changes by itself, and the leases of a cluster that is
-    /// followed end there.
+    /// Whether lease expiry is suspended. A corrupt store must not change on its own, and a
+    /// standby's leases expire at the source.
     #[must_use]
     pub fn keep_leases(&self) -> bool {
         self.is_raised(AlarmType::Corrupt) || self.follows()
     }
 
-    /// The alarms of this kind as clients see them, by member; 0 (`NONE`) stands for all kinds.
+    /// The alarms of one kind as clients see them. Kind 0 (`NONE`) selects all.
     pub fn of(&self, alarm: i32) -> impl Iterator<Item = pb::AlarmMember> {
         let (any, no_space) = (alarm == AlarmType::None as i32, AlarmType::Nospace as i32);
         let shown = move |(kind, member_id)| match kind {
@@ -69,9 +70,9 @@ impl Alarms {
         self.logged().filter_map(shown).filter(move |shown| any || shown.alarm == alarm)
     }
 
-    /// The error for a request that these alarms forbid, by etcd's rules: `CORRUPT` forbids all changes,
-    /// `NOSPACE` those that make the store grow. Reads are always allowed. While this cluster follows another one, all
-    /// changes of keys come from there.
+    /// Returns the error for `request` if an alarm forbids it. As in etcd, `CORRUPT` forbids all
+    /// writes, `NOSPACE` forbids those that grow the store, and reads are always allowed. A standby
+    /// accepts key changes only from its source.
     #[must_use]
     pub fn refuse(&self, request: &Request) -> Option<Error> {
         if self.0.is_empty() {
@@ -93,7 +94,7 @@ impl Alarms {
     }
 }
 
-/// The bytes by which a request can make the store grow; `None` if it changes nothing.
+/// How many bytes a request can add to the store, or `None` if it is not a write.
 #[must_use]
 pub fn cost_bytes(request: &Request) -> Option<u64> {
     match request {
@@ -153,6 +154,6 @@ mod tests {
         assert!(alarms.set(FULL_DISK, 3, false));
         assert_eq!(alarms.of(no_space).collect::<Vec<_>>(), shown, "the quota is still reached");
         assert!(alarms.set(FULL_DISK, 3, true) && alarms.set(no_space, 3, false));
-        assert_eq!(alarms, Alarms::default(), "an operator ends both");
+        assert_eq!(alarms, Alarms::default(), "an operator clears both");
     }
 }

@@ -1,8 +1,8 @@
-//! Control state: leases, alarms, users, the last compaction, and which lane owns which keys.
+//! Control state: leases, alarms, users, the last compaction, and the range map.
 //!
-//! Only redo records of lane 0 change it, in their order. So all cores and members have the same state, also
-//! after a restart or from a backup. A checkpoint contains it as the records of [`ControlState::controls`],
-//! which turn the empty state into this one.
+//! Only lane 0's redo records change it, in log order, so all cores and members agree on it,
+//! including after a restart or a restore. A checkpoint stores it as the records returned by
+//! [`ControlState::controls`].
 
 mod alarms;
 
@@ -20,25 +20,23 @@ use crate::redo::{Configuration, Control, Record};
 use crate::release::ClusterVersion;
 use crate::route::RangeMap;
 
-/// See the module's documentation. The default is the state of an empty store.
+/// The replicated state other than keys. The default is that of an empty store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ControlState {
-    /// Which lane owns which keys.
     pub map: RangeMap,
-    /// All leases.
     pub leases: lease::Table,
-    /// The alarms that are raised.
     pub alarms: Alarms,
     /// Users and roles.
     pub auth: Arc<auth::Store>,
-    /// Names and client URLs of members, by their numbers.
+    /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
-    /// What the members may write and send.
+    /// Determines which formats the members may write and send.
     pub version: ClusterVersion,
-    /// Leases that ended with keys at these revisions. They are removed from `leases` when the revision is
-    /// installed, before the watermark has reached it. A state at a lower revision still has them.
+    /// Leases revoked together with their keys, by revision. They leave `leases` when that revision
+    /// is applied, before the watermark reaches it, but still belong to the state at lower
+    /// revisions.
     ended: BTreeMap<Revision, (LeaseId, Logged)>,
 }
 
@@ -58,7 +56,7 @@ impl Default for ControlState {
 }
 
 impl ControlState {
-    /// Returns the members of a configuration, with the names and client URLs that they have published.
+    /// Returns `configuration` with the names and client URLs that its members have published.
     #[must_use]
     pub fn known_members(&self, configuration: &Configuration) -> Configuration {
         let known = |member: &pb::Member| match self.published.get(&member.id) {
@@ -87,7 +85,7 @@ impl ControlState {
         }
     }
 
-    /// Applies a control record. Applying it twice has the same result.
+    /// Applies a control record. Idempotent.
     pub fn change(&mut self, control: &Control) {
         match control {
             Control::Grant { lease, ttl_s } => self.leases.grant(*lease, *ttl_s),
@@ -98,8 +96,8 @@ impl ControlState {
             Control::Alarm { member, alarm, on } => {
                 self.alarms.set(*alarm, *member, *on);
             }
-            // A checkpoint can have newer users than the records that are applied after it, and these must not bring older
-            // ones back. While this cluster follows another one, the auth revision is that of the source, and can fall.
+            // A checkpoint may hold newer users than the records replayed after it, which must not
+            // roll them back. On a standby the auth revision is the source's, and may decrease.
             Control::Auth(change) if self.auth.is_after(change) && !self.alarms.follows() => {}
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
             Control::Member(member) => {
@@ -112,36 +110,36 @@ impl ControlState {
         }
     }
 
-    /// Ends a lease whose keys are deleted at revision `at`. The watermark has not reached `at` yet.
+    /// Revokes a lease whose keys are deleted at revision `at`, which is still above the watermark.
     pub fn end_lease(&mut self, lease: LeaseId, at: Revision) {
         if let Some(logged) = self.leases.revoke(lease) {
             self.ended.insert(at, (lease, logged));
         }
     }
 
-    /// Restores the leases that ended above `watermark`.
+    /// Restores the leases revoked above `watermark`.
     pub fn drop_above(&mut self, watermark: Revision) {
         for (lease, logged) in self.ended.split_off(&watermark.next()).into_values() {
             self.leases.insert(lease, logged);
         }
     }
 
-    /// The highest revision at which a lease ended and which the watermark had not reached at that time; zero if
-    /// [`ControlState::forget_ended`] has removed all of them.
+    /// The highest revision passed to [`ControlState::end_lease`], or zero if
+    /// [`ControlState::forget_ended`] has discarded them all.
     #[must_use]
     pub fn newest_lease_end(&self) -> Revision {
         self.ended.last_key_value().map_or(Revision::ZERO, |(at, _)| *at)
     }
 
-    /// Forgets leases that ended up to `watermark`, because no state below it is needed any more.
+    /// Discards the leases revoked at or below `watermark`, since no earlier state is needed.
     pub fn forget_ended(&mut self, watermark: Revision) {
         if self.ended.first_key_value().is_some_and(|(at, _)| *at <= watermark) {
             self.ended = self.ended.split_off(&watermark.next());
         }
     }
 
-    /// The control records that build the state at revision `at`, which must not be below the last call of
-    /// [`ControlState::forget_ended`].
+    /// Returns the control records that rebuild the state as of revision `at`, which must not be
+    /// below the watermark last passed to [`ControlState::forget_ended`].
     #[must_use]
     pub fn controls(&self, at: Revision) -> Vec<Control> {
         let (version, ranges) = (self.map.version(), self.map.starts().to_vec());
@@ -177,7 +175,7 @@ mod tests {
     use crate::release::Downgrade;
 
     #[test]
-    fn the_records_of_a_state_build_it_again() {
+    fn a_state_is_rebuilt_from_its_records() {
         let user = authpb::User { name: "root".into(), ..Default::default() };
         let auth = Auth { users: vec![("root".into(), Some(user))], ..Auth::default() };
         let ranges = vec![(Bytes::new(), LaneId(0)), ("m".into(), LaneId(1))];
@@ -207,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_applied_again_does_not_bring_back_older_users() {
+    fn replaying_a_record_does_not_roll_back_users() {
         let auth = |revision, enabled| Control::Auth(Auth { revision, enabled, ..Auth::default() });
         let records = [auth(2, false), auth(2, true), auth(3, false), auth(3, true)];
         let mut state = ControlState::default();
@@ -226,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_ends_later_is_part_of_an_earlier_state() {
+    fn a_revoked_lease_is_still_part_of_earlier_states() {
         let mut state = ControlState::default();
         state.leases.insert(LeaseId(1), Logged { ttl_s: 60, left_s: 20 });
         let before = state.controls(Revision(4));

@@ -1,80 +1,72 @@
-//! Checks a Raft message of another member before raft-rs gets it. raft-rs trusts all members, and panics if one of
-//! them contradicts what this member knows.
+//! Validates incoming Raft messages before raft-rs sees them. raft-rs trusts its peers, and panics
+//! if one contradicts the local log.
 //!
-//! That happens if a member has lost entries that it had acknowledged, for example because its disk was replaced by an
-//! older copy:
+//! That happens when a member loses entries it has acknowledged, for example because its disk was
+//! replaced by an older copy:
 //!
 //! ```text
 //! leader:      you have acknowledged entry 90        (a heartbeat)
 //! this member: my last entry is 70                   → [`Contradiction::Lost`]
 //! ```
 //!
-//! A quorum that contained such a member would have fewer copies than it counts. So the member must end, and must be
-//! replaced by a new one.
+//! A quorum that included such a member would hold fewer copies than it assumes, so the member must
+//! exit and be replaced.
 
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{Cut, Group};
 
-/// This member and the leader cannot both be right about the entries of a lane.
+/// This member's log is inconsistent with the leader's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Contradiction {
-    /// This member has lost entries.
+    /// This member has lost acknowledged entries.
     #[error(
         "this member has acknowledged entry {acknowledged} of lane {lane}, and now its log ends with entry {last}"
     )]
     Lost {
-        /// The lane.
         lane: u16,
-        /// The newest entry that the leader counts on.
+        /// The last entry the leader believes this member has.
         acknowledged: u64,
-        /// The newest entry that is here.
+        /// The last entry it actually has.
         last: u64,
     },
-    /// Another entry was committed here than at the leader.
+    /// This member and the leader committed different entries at the same index.
     #[error(
         "entry {index} of lane {lane} was committed here in term {term}, and the leader has another one, of term {theirs}"
     )]
     Differs {
-        /// The lane.
         lane: u16,
-        /// The entry.
         index: u64,
-        /// Its term here.
+        /// The entry's term here.
         term: u64,
-        /// Its term at the leader, or the term of a later entry there.
+        /// The term of this or a later entry at the leader.
         theirs: u64,
     },
-    /// This member has all entries that the leader has committed, but they lack a revision.
+    /// This member has every entry the leader committed, yet a revision is missing.
     #[error("the leader has committed revision {revision}, and no log of this member has it")]
-    Missing {
-        /// The revision.
-        revision: i64,
-    },
-    /// A new leader has fewer revisions than the one before it.
+    Missing { revision: i64 },
+    /// A new leader has fewer revisions than its predecessor.
     #[error(
         "epoch {epoch} of the leader contradicts epoch {last} here, so a member has lost data, or the members began with different data"
     )]
     Epoch {
-        /// The new epoch.
         epoch: u64,
-        /// The one before it.
+        /// The preceding epoch.
         last: u64,
     },
 }
 
-/// What to do with a message.
+/// The result of validating a message.
 pub(super) enum Checked {
-    /// raft-rs can take it.
+    /// Safe to pass to raft-rs.
     Sound,
-    /// It is malformed, old, or would make a leader forget what a follower has acknowledged.
+    /// Malformed or stale, or it would make the leader lower a follower's match index.
     Ignored,
     Contradicts(Contradiction),
 }
 
 impl Group {
-    /// Checks a message of another member.
     pub(super) fn check(&self, message: &Message) -> Checked {
         let raft = &self.node.raft;
         let leads = self.is_leader() && message.term == raft.term;
@@ -101,9 +93,10 @@ impl Group {
         let entries = message.entries.iter().map(|it| Cut { index: it.index, term: it.term });
         let known = [previous].into_iter().chain(entries);
         let mut known = known.take_while(|entry| entry.index <= committed.index);
-        // If the entry is not in memory any more, its term is unknown.
+        // The terms of evicted entries are unknown.
         let wrong = known.find(|entry| entry.index >= self.forgotten() && !self.has(*entry));
-        // The terms of a log never descend, so the leader must have another entry there.
+        // Terms never decrease along a log, so the leader must have a different entry at our commit
+        // index.
         let older = previous.index > committed.index && previous.term < committed.term;
         match wrong.or(older.then_some(Cut { index: committed.index, ..previous })) {
             Some(Cut { index, term: theirs }) => {
@@ -114,7 +107,7 @@ impl Group {
         }
     }
 
-    /// A heartbeat names the newest entry that this member has acknowledged in the leader's term; see
+    /// A heartbeat carries the last entry this member acknowledged in the leader's term; see
     /// [`Group::name_acknowledged`].
     fn check_heartbeat(&self, message: &Message) -> Checked {
         let named = Cut { index: message.index, term: message.log_term };
@@ -127,11 +120,12 @@ impl Group {
         Checked::Contradicts(Contradiction::Lost { lane: self.lane.0, acknowledged, last })
     }
 
-    /// Checks the answer of a follower of this leader.
+    /// Validates a follower's append response on the leader.
     fn check_response(&self, message: &Message) -> Checked {
         let is_sound = if message.reject {
-            // An old answer; or the follower has lost entries, which it learns from the next heartbeat. raft-rs would
-            // send them again, although they may have been needed for a quorum.
+            // A rejection at or below the match index is stale, or the follower has lost entries
+            // and will find out from the next heartbeat. raft-rs would simply resend them, although
+            // a quorum may have depended on them.
             message.index > self.matched(message.from) && message.reject_hint <= message.index
         } else {
             message.index <= self.last_index()
@@ -139,14 +133,15 @@ impl Group {
         if is_sound { Checked::Sound } else { Checked::Ignored }
     }
 
-    /// Whether this log has the entry, which was not removed from memory.
+    /// Whether the log contains `entry`, which must not have been evicted.
     #[must_use]
     pub fn has(&self, entry: Cut) -> bool {
         entry.index <= self.last_index()
             && self.node.raft.raft_log.match_term(entry.index, entry.term)
     }
 
-    /// Lets each heartbeat name the newest entry that its receiver has acknowledged. raft-rs does not use these fields.
+    /// Stores the recipient's last acknowledged entry in each heartbeat, in fields that raft-rs
+    /// leaves unused.
     pub(super) fn name_acknowledged(&self, messages: &mut [Message]) {
         for message in messages.iter_mut().filter(|it| it.msg_type == MessageType::MsgHeartbeat) {
             let index = self.matched(message.to);
@@ -157,7 +152,7 @@ impl Group {
     }
 }
 
-/// Whether `entries` can come after `previous` in a log.
+/// Whether `entries` can directly follow `previous` in a log.
 pub(super) fn follow(previous: Cut, entries: &[Entry]) -> bool {
     let mut before = previous;
     entries.iter().all(|entry| {

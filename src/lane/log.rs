@@ -1,5 +1,5 @@
-//! The storage of a lane: recent entries in memory, from which raft-rs reads, and the format of a lane's
-//! records in the log. The records are written elsewhere.
+//! A lane's storage: the recent entries that raft-rs reads from memory, and the format of the
+//! lane's log records. This module does no I/O.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -8,7 +8,6 @@ use bytes::{Buf, BufMut, Bytes};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-/// The kind of a lane's record in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum StoredKind {
@@ -16,12 +15,12 @@ pub enum StoredKind {
     Entry = 1,
     /// Term, vote and commit index.
     HardState = 2,
-    /// The lane continues after the last entry of a checkpoint: all entries that were logged before are void.
+    /// The lane restarts after a checkpoint's cut, and all entries logged before this record are
+    /// void.
     Reset = 3,
 }
 
 impl StoredKind {
-    /// The kind with this number in the log.
     #[must_use]
     pub fn from_number(number: u8) -> Option<StoredKind> {
         match number {
@@ -33,57 +32,51 @@ impl StoredKind {
     }
 }
 
-/// A record for the log: `head` and `body` are written one after the other.
+/// A log record, written as `head` followed by `body`.
 ///
 /// ```text
 /// offset  size  field, little-endian
-///      0     8  sequence   one more than that of the lane's record before, also if that is in another core's log; a
-///                         hard state has the number of the record before it, and the highest bit is set
+///      0     8  sequence   consecutive within the lane, even across the logs of different cores; a
+///                         hard state repeats the previous record's number, with the top bit set
 ///      8     8  term
-///     16     8  index      of the entry; of a hard state the commit index
-///     24     8  vote       of a hard state; of an entry the commit index when it was written
+///     16     8  index      entry: its index; hard state: the commit index
+///     24     8  vote       hard state: the vote; entry: the commit index when it was written
 ///     32   len  the entry's data
 /// ```
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// What the record is.
     pub kind: StoredKind,
-    /// The fixed fields.
     pub head: [u8; HEAD_BYTES],
-    /// The entry's data.
     pub body: Bytes,
 }
 
 impl Stored {
-    /// Whether this is a hard state: term and vote.
     #[must_use]
     pub fn is_hard_state(&self) -> bool {
         self.kind == StoredKind::HardState
     }
 }
 
-/// Set in the sequence number of a hard state, which is that of the record before it. So a start knows that this record
-/// was written, even if its segment was recycled.
+/// Set in a hard state's sequence number, which repeats the previous record's. This tells recovery
+/// that the previous record was written, even if its segment has been recycled.
 const REPEATED: u64 = 1 << 63;
 
 /// Size of the fixed fields of a [`Stored`] record.
 pub const HEAD_BYTES: usize = 32;
 
-/// The index of the entry in a lane's record; `None` if the record is not an entry.
+/// The entry index in an encoded record, or `None` if the record is not an entry.
 #[must_use]
 pub fn entry_index(kind: u8, record: &[u8]) -> Option<u64> {
     let mut fixed = record.get(16..HEAD_BYTES)?;
     (kind == StoredKind::Entry as u8).then(|| fixed.get_u64_le())
 }
 
-/// The sequence number of a lane's record.
 #[must_use]
 pub fn record_sequence(record: &[u8]) -> Option<u64> {
     (record.len() >= HEAD_BYTES).then(|| (&record[..]).get_u64_le())
 }
 
 impl Stored {
-    /// The index of the entry, if the record is an entry.
     #[must_use]
     pub fn entry_index(&self) -> Option<u64> {
         entry_index(self.kind as u8, &self.head)
@@ -100,8 +93,8 @@ fn head(sequence: u64, term: u64, index: u64, vote: u64) -> [u8; HEAD_BYTES] {
     head
 }
 
-/// The record of an entry that is written while entries up to `commit` are known to be committed. So a start
-/// knows that, and other members need not send these entries again.
+/// Encodes an entry along with the current commit index, so that recovery knows what is committed
+/// and other members need not resend it.
 pub(super) fn entry(sequence: &mut u64, entry: &Entry, commit: u64) -> Stored {
     *sequence += 1;
     Stored {
@@ -125,48 +118,43 @@ fn reset(sequence: &mut u64, cut: Cut) -> Stored {
     Stored { kind: StoredKind::Reset, head, body: Bytes::new() }
 }
 
-/// Why the records of a lane are wrong, though each passed its checksum.
+/// An inconsistency among a lane's records, although each passed its checksum.
 #[derive(Debug, thiserror::Error)]
 pub enum Damaged {
-    /// A record of a kind that this version does not write.
     #[error("record of unknown kind {0}")]
     Kind(u8),
-    /// Shorter than the fixed fields.
     #[error("record of {0} bytes is too short")]
     Short(usize),
     /// Entries are missing.
     #[error("entry {index} follows entry {last}")]
     Gap {
-        /// Index of the entry that was read.
         index: u64,
-        /// Index of the newest entry before it.
+        /// Index of the preceding entry.
         last: u64,
     },
-    /// The entry at the cut is not the one that the checkpoint holds.
+    /// The log and the checkpoint disagree about the entry at the cut.
     #[error("entry {index} has term {term}, the checkpoint was made in term {expected}")]
     Term {
-        /// Index of the entry.
         index: u64,
-        /// Its term in the log.
+        /// The term in the log.
         term: u64,
-        /// Its term in the checkpoint.
+        /// The term in the checkpoint.
         expected: u64,
     },
 }
 
-/// An entry of a lane, by index and term: usually the last one whose records a checkpoint contains. The
-/// default is the position before the first entry.
+/// A position in a lane, usually the last entry that a checkpoint contains. The default is the
+/// position before the first entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cut {
-    /// Index of the entry.
     pub index: u64,
-    /// Its term.
     pub term: u64,
 }
 
 impl Cut {
-    /// Whether a log that ends with this entry has more than one that ends with `other` (R4). The terms are compared
-    /// first, as for votes: a longer log may end with entries that a newer leader has replaced.
+    /// Whether a log ending here is more up to date than one ending at `other` (R4). As in Raft's
+    /// voting rule, terms are compared first: a longer log may end in entries that a later leader
+    /// replaced.
     #[must_use]
     pub fn is_ahead_of(self, other: Cut) -> bool {
         (self.term, self.index) > (other.term, other.index)
@@ -176,24 +164,25 @@ impl Cut {
 /// The state of a lane, rebuilt from its records in all logs.
 #[derive(Default, Debug)]
 pub struct Recovered {
-    /// Sequence number of the newest record.
+    /// Sequence number of the latest record.
     pub sequence: u64,
     state: HardState,
-    /// The highest commit index that any record names.
+    /// The highest commit index in any record.
     commit: u64,
     cut: Cut,
-    /// Set if the log has another entry at the cut than the checkpoint.
+    /// Set if the log and the checkpoint disagree about the entry at the cut.
     conflict: Option<Damaged>,
     /// All entries after the cut.
     entries: VecDeque<Entry>,
 }
 
 impl Recovered {
-    /// Rebuilds a lane from its records, which may be in any order. Entries up to the cut are ignored. Some or
-    /// all of them may be missing, since log segments are recycled after a checkpoint.
+    /// Rebuilds a lane from its records, given in any order. Entries up to the cut are ignored and
+    /// may be missing, since segments are recycled after a checkpoint.
     ///
-    /// A checkpoint from another member may have another entry at the cut than the log. Then nothing in the
-    /// log was committed from there on, and the lane continues after the cut without entries (R14).
+    /// A checkpoint copied from another member may disagree with the log at the cut. In that case
+    /// nothing in the log from there on was committed, and the lane restarts empty after the cut
+    /// (R14).
     ///
     /// # Errors
     /// [`Damaged`] if a record is unknown or too short, or if entries after the cut are missing.
@@ -201,22 +190,22 @@ impl Recovered {
         if let Some((_, short)) = records.iter().find(|(_, bytes)| bytes.len() < HEAD_BYTES) {
             return Err(Damaged::Short(short.len()));
         }
-        // The sequence numbers restore the order, also if the lane moved to another core's log at a
-        // restart. A hard state comes after the record whose number it repeats.
+        // Sequence numbers restore the order even if a restart moved the lane to another core's
+        // log. A hard state sorts after the record whose number it repeats.
         records.sort_by_key(|(_, bytes)| (&bytes[..]).get_u64_le().rotate_left(1));
         let mut recovered = Recovered { cut, ..Recovered::default() };
-        // From the newest to the oldest: a newer leader may have overwritten entries that were never committed,
-        // so an entry counts only if no later record has its index or a lower one. In the opposite order,
-        // overwritten entries could have a gap, because some of them were in a recycled segment.
+        // Scan backwards. A later leader may have overwritten uncommitted entries, so an entry is
+        // valid only if every later entry has a higher index. A forward scan could hit gaps among
+        // overwritten entries whose segments were recycled.
         let mut above = u64::MAX;
-        // The number of the record before the last one that was added.
+        // The sequence number that the next (older) record should have.
         let mut expected = 0;
         for (kind, bytes) in records.into_iter().rev() {
             let number = (&bytes[..]).get_u64_le();
             let sequence = number & !REPEATED;
-            // If records are missing, their segment was recycled. So the checkpoint has what they wrote, and everything
-            // before them is in the checkpoint, too, or was overwritten. It is still here because the lane was in another
-            // core's log then.
+            // Missing records were in a recycled segment, so the checkpoint covers them, and
+            // everything earlier is covered too or was overwritten. Those earlier records survive
+            // only because the lane was in another core's log at the time.
             if sequence < expected {
                 above = 0;
             }
@@ -237,7 +226,8 @@ impl Recovered {
         match StoredKind::from_number(kind).ok_or(Damaged::Kind(kind))? {
             StoredKind::HardState => {
                 self.commit = self.commit.max(index);
-                // Several hard states can have the same number. A member votes once in a term.
+                // Several hard states can share a sequence number, but a member votes only once per
+                // term.
                 if (term, vote) > (self.state.term, self.state.vote) {
                     self.state = HardState { term, vote, ..Default::default() };
                 }
@@ -267,8 +257,8 @@ impl Recovered {
         Ok(())
     }
 
-    /// Removes the entries, because their records are installed already. Only for the only voter of a group:
-    /// all its entries are committed, and no other member needs them.
+    /// Drops the entries because they have already been applied. Valid only for a sole voter, whose
+    /// entries are all committed and needed by no other member.
     #[must_use]
     pub fn installed(mut self) -> Recovered {
         if let Some(Entry { index, term, .. }) = self.entries.back() {
@@ -278,8 +268,8 @@ impl Recovered {
         self
     }
 
-    /// The records that put one committed entry with `data` in the place of all entries from `index` on. `term` must
-    /// be above [`Recovered::term`].
+    /// Returns the records that replace all entries from `index` on with one committed entry
+    /// holding `data`. `term` must be above [`Recovered::term`].
     #[must_use]
     pub fn replace_from(&self, index: u64, term: u64, data: Vec<u8>) -> Vec<Stored> {
         let mut sequence = self.sequence;
@@ -289,56 +279,55 @@ impl Recovered {
         vec![state, self::entry(&mut sequence, &entry, index)]
     }
 
-    /// Entries up to this index are known to be committed.
     #[must_use]
     pub fn commit_index(&self) -> u64 {
         self.commit.max(self.state.commit)
     }
 
-    /// The newest entry that is here and known to be committed. The logged commit index can be above the last entry, if a
-    /// crash lost the end of the log, and below the cut, if the checkpoint came from another member.
+    /// The logged commit index, clamped to the entries present. It can exceed the last entry if a
+    /// crash lost the log's tail, and be below the cut if the checkpoint came from another member.
     #[must_use]
     pub fn committed(&self) -> u64 {
         self.commit_index().clamp(self.cut.index, self.last_index())
     }
 
-    /// The newest term that the records name.
+    /// The highest term in any record.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.state.term.max(self.entries.back().map_or(self.cut.term, |last| last.term))
     }
 
-    /// Raises the term, as if another member had told it. This member has not voted in the new term.
+    /// Raises the term as if learned from another member, and clears the vote.
     pub fn raise_term(&mut self, term: u64) {
         if term > self.state.term {
             (self.state.term, self.state.vote) = (term, 0);
         }
     }
 
-    /// The difference between log and checkpoint at the cut, if there is one. In a member without others this is
-    /// damage.
+    /// Takes the conflict between log and checkpoint at the cut, if any. In a single-member
+    /// cluster, a conflict means corruption.
     pub fn take_conflict(&mut self) -> Option<Damaged> {
         self.conflict.take()
     }
 
-    /// Whether the lane continues after the cut and all its entries in the log are void.
+    /// Whether all logged entries are void, so that the lane restarts after the cut.
     #[must_use]
     pub fn begins_anew(&self) -> bool {
         self.conflict.is_some()
     }
 
-    /// If the lane begins anew: the record that says so. It must be durable before any other record of the lane is written,
-    /// and before a segment is recycled, which could remove the entry that shows the conflict.
+    /// Returns the reset record if the lane restarts after the cut. It must be durable before the
+    /// lane writes anything else, and before recycling can remove the entry that reveals the
+    /// conflict.
     pub fn take_reset(&mut self) -> Option<Stored> {
         self.conflict.take().map(|_| reset(&mut self.sequence, self.cut))
     }
 
-    /// All entries after the cut: index, term and data, oldest first.
+    /// The entries after the cut as (index, term, data), oldest first.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = (u64, u64, &Bytes)> {
         self.entries.iter().map(|entry| (entry.index, entry.term, &entry.data))
     }
 
-    /// The index of the newest entry.
     #[must_use]
     pub fn last_index(&self) -> u64 {
         self.entries.back().map_or(self.cut.index, |last| last.index)
@@ -351,17 +340,17 @@ impl Recovered {
     }
 }
 
-/// What raft-rs reads of a lane: the entries that are in memory, and the hard state.
+/// The in-memory entries and hard state that raft-rs reads.
 pub(super) struct Storage {
     state: HardState,
     voters: ConfState,
-    /// Entries up to this index were removed from memory.
+    /// Entries up to this index have been evicted from memory.
     forgotten: u64,
     forgotten_term: u64,
     entries: VecDeque<Entry>,
-    /// The size of all `entries`.
+    /// Total size of `entries`.
     bytes: usize,
-    /// Members that need entries which were removed.
+    /// Members that need evicted entries.
     behind: RefCell<BTreeSet<u64>>,
 }
 
@@ -378,13 +367,14 @@ impl Storage {
         Storage { state, voters, forgotten, forgotten_term, entries, bytes, behind }
     }
 
-    /// Members that needed removed entries since the last call: they need a checkpoint.
+    /// Returns the members that needed evicted entries, and hence a checkpoint, since the last
+    /// call.
     pub(super) fn take_behind(&mut self) -> BTreeSet<u64> {
         std::mem::take(self.behind.get_mut())
     }
 
-    /// Entries above `index`, oldest first, of about `bytes_max` bytes at most; `None` if some of them were
-    /// removed.
+    /// Returns up to about `bytes_max` of entries after `index`, or `None` if some have been
+    /// evicted.
     pub(super) fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<Entry>> {
         let skip = usize::try_from(index.checked_sub(self.forgotten)?).ok()?;
         let mut bytes = 0;
@@ -396,17 +386,15 @@ impl Storage {
         Some(self.entries.iter().skip(skip).take_while(fits).cloned().collect())
     }
 
-    /// The oldest entry in memory.
     pub(super) fn first(&self) -> Option<&Entry> {
         self.entries.front()
     }
 
-    /// The size of all entries in memory.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether the state must be logged: not if only the commit index has changed.
+    /// Whether the term or vote has changed. The commit index alone needs no record.
     pub(super) fn must_store(&self, state: &HardState) -> bool {
         (state.term, state.vote) != (self.state.term, self.state.vote)
     }
@@ -490,7 +478,7 @@ impl raft::Storage for Storage {
         Ok(self.last())
     }
 
-    /// Checkpoints are not sent as Raft messages. The member `to` is told to copy one.
+    /// Checkpoints are not sent as Raft snapshots. Instead, member `to` is told to copy one.
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
         self.behind.borrow_mut().insert(to);
         Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))

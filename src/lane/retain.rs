@@ -1,34 +1,40 @@
-//! Which segments of a log can be recycled after a checkpoint. The code that reads or writes the log reports
-//! the segment of each entry. Hard states do not matter here: every segment begins with the newest ones.
+//! Tracks which log segments can be recycled after a checkpoint.
+//!
+//! The log's reader and writer report each entry's segment. Hard states need no tracking, because
+//! every segment starts with the latest ones.
 
 use std::collections::BTreeMap;
 
 use super::Cut;
 use crate::keys::LaneId;
 
-/// The newest entry of each lane in each segment of one log.
+/// The last entry of each lane in each segment of one log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Retained {
-    /// By segment, per lane the highest index of an entry that begins in it and is still valid; 0 is none.
+    /// For each segment and lane, the highest index of a valid entry that starts in the segment, or
+    /// 0.
     segments: BTreeMap<u64, Vec<u64>>,
-    /// Per lane the index of its newest entry.
+    /// The last index of each lane.
     newest: Vec<u64>,
-    /// The log's sequence number of the newest record that overwrites entries, and the oldest segment with entries that
-    /// were overwritten since the last checkpoint.
+    /// The log sequence number of the latest record that overwrote entries, and the oldest segment
+    /// holding entries overwritten since the last checkpoint.
     overwritten: Option<(u64, u64)>,
 }
 
 impl Retained {
-    /// Notes that entry `index` of `lane` is in `segment`. It may also be in the next one: segments are recycled
-    /// in their order, so a number that is too low only keeps a segment longer. `sequence` is the number of the record
-    /// in the log; 0 will do if it is durable. O(log segments), and O(segments) if it overwrites entries.
+    /// Records that entry `index` of `lane` is in `segment` or the next one. (Segments are recycled
+    /// in order, so too low a number only retains a segment longer.) `sequence` is the record's log
+    /// sequence number, and may be 0 if it is already durable.
+    ///
+    /// O(log segments), or O(segments) when overwriting entries.
     pub fn append(&mut self, segment: u64, lane: LaneId, index: u64, sequence: u64) {
         let lane = usize::from(lane.0);
         if self.newest.len() <= lane {
             self.newest.resize(lane + 1, 0);
         }
         if index <= std::mem::replace(&mut self.newest[lane], index) {
-            // It overwrites all entries from its index on. A lane that is hardly used may never reach their indexes again.
+            // The entry overwrites everything from its index on. A quiet lane may never reach those
+            // indexes again.
             for (&segment, lanes) in &mut self.segments {
                 if let Some(highest) = lanes.get_mut(lane).filter(|highest| **highest >= index) {
                     *highest = index - 1;
@@ -44,12 +50,12 @@ impl Retained {
         lanes[lane] = index;
     }
 
-    /// The first segment that must stay after a checkpoint that contains the entries up to `cuts`, by lane;
-    /// of a lane that is not listed it contains none. All segments below can be recycled. Never above the
-    /// newest segment with an entry, which may still grow.
+    /// Returns the first segment to keep after a checkpoint with the given per-lane `cuts`, or
+    /// `None` if there are no segments. A lane missing from `cuts` keeps all its entries. The
+    /// result is never past the last segment with an entry, which may still grow.
     ///
-    /// Entries that a record after the sequence number `durable` overwrites stay, too. A crash would make them count again,
-    /// and without a part of them the log would have a gap. `None` if there is no segment.
+    /// Entries overwritten by a record after sequence number `durable` are kept too: a crash would
+    /// make them valid again, and recycling some of them would leave a gap.
     pub fn first_needed(&mut self, cuts: &[Cut], durable: u64) -> Option<u64> {
         self.overwritten.take_if(|(sequence, _)| *sequence <= durable);
         let needed = |lanes: &[u64]| {
@@ -61,7 +67,7 @@ impl Retained {
         Some(self.overwritten.map_or(first, |(_, oldest)| oldest.min(first)))
     }
 
-    /// Removes the segments below `segment`, which were recycled.
+    /// Stops tracking the segments below `segment`.
     pub fn recycled_below(&mut self, segment: u64) {
         self.segments = self.segments.split_off(&segment);
     }
@@ -93,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_go_when_every_lane_has_passed_them() {
+    fn a_segment_is_recyclable_once_every_lane_has_passed_it() {
         let mut retained = filled();
         for (at, first) in [
             ([0, 0, 0], 3),
@@ -135,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_is_forgotten() {
+    fn recycled_segments_are_no_longer_tracked() {
         let mut retained = filled();
         retained.recycled_below(6);
         assert_eq!(retained.first_needed(&cuts(&[0, 0, 0]), 0), Some(6));

@@ -2,7 +2,7 @@ use raft::GetEntriesContext;
 
 use super::*;
 
-/// A lane on a perfect disk: everything stored is at once durable.
+/// Runs a group until it is idle, on a disk where writes are durable immediately.
 fn settle(group: &mut Group, disk: &mut Vec<(u8, Bytes)>) -> Vec<Committed> {
     let mut committed = Vec::new();
     loop {
@@ -36,7 +36,7 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
         LaneId(3),
         7,
         &Voters::single(7),
-        Recovered::assemble(disk.clone(), Cut::default()).expect("whole"),
+        Recovered::assemble(disk.clone(), Cut::default()).expect("valid log"),
     );
     again.campaign();
     let committed = settle(&mut again, &mut disk);
@@ -45,7 +45,7 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
 }
 
 #[test]
-fn a_start_knows_which_entries_were_committed() {
+fn recovery_knows_which_entries_were_committed() {
     let mut disk = Vec::new();
     let mut group = Group::new(LaneId(0), 1, &Voters::single(1), Recovered::default());
     group.campaign();
@@ -55,10 +55,14 @@ fn a_start_knows_which_entries_were_committed() {
         settle(&mut group, &mut disk);
     }
     let commit = group.commit_index();
-    let recovered = Recovered::assemble(disk, Cut::default()).expect("whole");
+    let recovered = Recovered::assemble(disk, Cut::default()).expect("valid log");
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
     let again = Group::new(LaneId(0), 1, &voters, recovered);
-    assert_eq!(again.commit_index(), commit - 1, "the last entry names the one before it");
+    assert_eq!(
+        again.commit_index(),
+        commit - 1,
+        "the last entry logs its predecessor as committed"
+    );
 }
 
 #[test]
@@ -78,7 +82,7 @@ fn nothing_is_committed_before_it_is_durable() {
 }
 
 #[test]
-fn a_crash_in_the_middle_of_a_write_makes_no_old_entry_committed() {
+fn a_torn_write_does_not_commit_overwritten_entries() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
     let mut group = Group::new(LaneId(0), 1, &voters, Recovered::default());
     let entry = |index, term| Entry { index, term, ..Entry::default() };
@@ -92,14 +96,15 @@ fn a_crash_in_the_middle_of_a_write_makes_no_old_entry_committed() {
         ..Message::default()
     };
     let mut disk = Vec::new();
-    group.step(append(1, 0, vec![entry(1, 1), entry(2, 1)])).expect("sound");
+    group.step(append(1, 0, vec![entry(1, 1), entry(2, 1)])).expect("valid");
     settle(&mut group, &mut disk);
-    // In one turn, a new leader replaces both entries, and their successors are committed.
-    group.step(append(2, 2, vec![entry(1, 2), entry(2, 2)])).expect("sound");
+    // In one turn, a new leader replaces both entries and commits the replacements.
+    group.step(append(2, 2, vec![entry(1, 2), entry(2, 2)])).expect("valid");
     let before = disk.len();
     settle(&mut group, &mut disk);
     for end in before..=disk.len() {
-        let recovered = Recovered::assemble(disk[..end].to_vec(), Cut::default()).expect("whole");
+        let recovered =
+            Recovered::assemble(disk[..end].to_vec(), Cut::default()).expect("valid log");
         let again = Group::new(LaneId(0), 1, &voters, recovered);
         let committed = again.node.raft.raft_log.slice(
             1,
@@ -112,7 +117,7 @@ fn a_crash_in_the_middle_of_a_write_makes_no_old_entry_committed() {
     }
 }
 
-/// A record as a lane's log has it.
+/// Encodes a log record.
 fn stored(kind: StoredKind, sequence: u64, term: u64, index: u64) -> (u8, Bytes) {
     let mut bytes: Vec<u8> =
         [sequence, term, index, 0].into_iter().flat_map(u64::to_le_bytes).collect();
@@ -129,7 +134,7 @@ fn kept(records: &[(u64, u64, u64)], index: u64, term: u64) -> Result<String, St
     let recovered = recovered.map_err(|damaged| damaged.to_string())?;
     if recovered.begins_anew() {
         assert_eq!(recovered.entries().count(), 0);
-        return Ok("begins anew".to_owned());
+        return Ok("reset".to_owned());
     }
     let kept = recovered.entries().map(|(index, _, data)| {
         let data = std::str::from_utf8(data).expect("text").to_owned();
@@ -140,7 +145,7 @@ fn kept(records: &[(u64, u64, u64)], index: u64, term: u64) -> Result<String, St
 }
 
 #[test]
-fn what_a_checkpoint_holds_is_left_out_and_may_be_missing() {
+fn entries_up_to_the_cut_are_skipped_and_may_be_missing() {
     let log = [(1, 1, 1), (2, 1, 2), (3, 1, 3), (4, 2, 4)];
     assert_eq!(kept(&log, 0, 0).as_deref(), Ok("1@1 2@1 3@1 4@2"));
     assert_eq!(kept(&log, 2, 1).as_deref(), Ok("3@1 4@2"));
@@ -155,12 +160,13 @@ fn what_a_checkpoint_holds_is_left_out_and_may_be_missing() {
     assert_eq!(kept(&hole, 1, 1), Err("entry 4 follows entry 1".to_owned()));
     assert_eq!(
         kept(&log, 3, 2).as_deref(),
-        Ok("begins anew"),
-        "another member's has another entry"
+        Ok("reset"),
+        "a copied checkpoint disagrees at the cut"
     );
 }
 
-/// After a start with another number of cores, a lane is in another log, whose older segments were recycled.
+/// Restarting with a different core count moves a lane to another log, whose older segments may
+/// have been recycled.
 #[test]
 fn old_entries_in_another_log_do_not_come_back() {
     let (old, new) = ([(1, 1, 5), (2, 1, 6), (3, 1, 7)], [(9, 3, 6), (10, 3, 7)]);
@@ -170,12 +176,12 @@ fn old_entries_in_another_log_do_not_come_back() {
     let cut = Cut { index: 6, term: 3 };
     for last in [4, 10] {
         let idle = [entries(&old[2..]), vec![hard_state(last, 3)]].concat();
-        let recovered = Recovered::assemble(idle, cut).expect("whole");
+        let recovered = Recovered::assemble(idle, cut).expect("valid log");
         assert_eq!(recovered.entries().count(), 0, "entry 7 was never committed");
     }
-    // A lane that is hardly used has a hard state and one entry in each term. Only entry 6 of term 3 was recycled.
+    // A quiet lane has one hard state and one entry per term. Only entry 6 of term 3 was recycled.
     let quiet = [entries(&old), vec![hard_state(3, 3), hard_state(4, 4)], entries(&[(5, 4, 7)])];
-    let recovered = Recovered::assemble(quiet.concat(), cut).expect("whole");
+    let recovered = Recovered::assemble(quiet.concat(), cut).expect("valid log");
     assert!(!recovered.begins_anew());
     assert_eq!(
         recovered.entries().map(|(index, term, _)| (index, term)).collect::<Vec<_>>(),
@@ -183,7 +189,7 @@ fn old_entries_in_another_log_do_not_come_back() {
     );
 }
 
-/// The hard state that follows the record with this number.
+/// Encodes the hard state that follows record `sequence`.
 fn hard_state(sequence: u64, term: u64) -> (u8, Bytes) {
     let state = HardState { term, ..HardState::default() };
     let stored = super::log::hard_state(sequence, &state);
@@ -191,7 +197,7 @@ fn hard_state(sequence: u64, term: u64) -> (u8, Bytes) {
 }
 
 #[test]
-fn a_quiet_lane_logs_its_number_for_a_checkpoint() {
+fn an_idle_lane_logs_its_sequence_number_for_a_checkpoint() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
     let message = |msg_type, term, entries: Vec<Entry>| Message {
         msg_type,
@@ -204,41 +210,41 @@ fn a_quiet_lane_logs_its_number_for_a_checkpoint() {
     let entry = |index, term| Entry { index, term, ..Entry::default() };
     let mut group = Group::new(LaneId(0), 1, &voters, Recovered::default());
     let mut old = Vec::new();
-    group.step(message(MessageType::MsgAppend, 1, vec![entry(1, 1), entry(2, 1)])).expect("sound");
+    group.step(message(MessageType::MsgAppend, 1, vec![entry(1, 1), entry(2, 1)])).expect("valid");
     settle(&mut group, &mut old);
 
-    // After a start with another number of cores, a new leader replaces both entries.
-    let recovered = Recovered::assemble(old.clone(), Cut::default()).expect("whole");
+    // After a restart with a different core count, a new leader replaces both entries.
+    let recovered = Recovered::assemble(old.clone(), Cut::default()).expect("valid log");
     let mut group = Group::new(LaneId(0), 1, &voters, recovered);
     let mut new = Vec::new();
-    group.step(message(MessageType::MsgAppend, 2, vec![entry(1, 2)])).expect("sound");
+    group.step(message(MessageType::MsgAppend, 2, vec![entry(1, 2)])).expect("valid");
     settle(&mut group, &mut new);
     group.repeat_hard_state();
-    group.step(message(MessageType::MsgHeartbeat, 2, Vec::new())).expect("sound");
+    group.step(message(MessageType::MsgHeartbeat, 2, Vec::new())).expect("valid");
     settle(&mut group, &mut new);
 
-    // The checkpoint has the new entry, and the log only repeats the last hard state.
+    // The checkpoint covers the new entry, so the new log keeps only the last hard state.
     old.extend(new.pop());
-    let recovered = Recovered::assemble(old, Cut { index: 1, term: 2 }).expect("whole");
+    let recovered = Recovered::assemble(old, Cut { index: 1, term: 2 }).expect("valid log");
     assert!(!recovered.begins_anew());
     assert_eq!((recovered.entries().count(), recovered.term()), (0, 2));
 }
 
 #[test]
-fn an_overwritten_tail_stays_overwritten_whatever_is_left_of_it() {
+fn an_overwritten_tail_stays_overwritten_after_recycling() {
     let log = [(1, 1, 1), (2, 1, 2), (3, 1, 3), (4, 1, 4), (5, 2, 2), (6, 2, 3)];
     assert_eq!(kept(&log, 0, 0).as_deref(), Ok("1@1 2@2 3@2"));
-    // The first segments are gone; what is left of the old tail does not follow the cut.
+    // The first segments are recycled, and the rest of the old tail is not contiguous with the cut.
     assert_eq!(kept(&log[3..], 1, 1).as_deref(), Ok("2@2 3@2"));
     assert_eq!(kept(&log[2..], 2, 2).as_deref(), Ok("3@2"));
     assert_eq!(kept(&log[2..5], 2, 2).as_deref(), Ok(""), "nothing of term 1 comes back");
 }
 
 #[test]
-fn a_lane_goes_on_from_a_checkpoint() {
+fn a_lane_resumes_from_a_checkpoint() {
     let cut = Cut { index: 10, term: 4 };
     for log in [vec![], vec![stored(StoredKind::HardState, 1, 3, 2)], entries(&[(7, 4, 11)])] {
-        let recovered = Recovered::assemble(log, cut).expect("sound");
+        let recovered = Recovered::assemble(log, cut).expect("valid");
         let sequence = recovered.sequence;
         let last = cut.index + recovered.entries().count() as u64;
         let mut group = Group::new(LaneId(0), 1, &Voters::single(1), recovered);
@@ -248,7 +254,11 @@ fn a_lane_goes_on_from_a_checkpoint() {
         let mut disk = Vec::new();
         let committed = settle(&mut group, &mut disk);
         assert!(group.is_leader() && group.term() > cut.term);
-        assert_eq!(committed[0].index, cut.index + 1, "nothing of the checkpoint comes again");
+        assert_eq!(
+            committed[0].index,
+            cut.index + 1,
+            "checkpointed entries are not delivered again"
+        );
         assert_eq!(group.commit_index(), last + 1);
         assert!(disk.iter().all(|(_, bytes)| bytes[..8] >= sequence.to_le_bytes()[..]));
     }
@@ -265,9 +275,9 @@ fn late_entries_of_another_voter_replace_nothing_newer() {
     assert_eq!(group.last(), newer);
 }
 
-/// The disk of a member is replaced by an older copy, or its log has other entries than the leader.
+/// The member's disk was replaced by an older copy, or its log diverges from the leader's.
 #[test]
-fn a_member_that_contradicts_the_leader_ends_without_a_panic() {
+fn contradicting_the_leader_is_an_error_not_a_panic() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
     let entry = |index, term| Entry { index, term, ..Entry::default() };
     let message = |msg_type, term, (index, log_term), commit, entries: &[Entry]| Message {
@@ -284,7 +294,7 @@ fn a_member_that_contradicts_the_leader_ends_without_a_panic() {
     use MessageType::{MsgAppend, MsgHeartbeat};
     let mut group = Group::new(LaneId(4), 1, &voters, Recovered::default());
     let three = [entry(1, 1), entry(2, 2), entry(3, 2)];
-    group.step(message(MsgAppend, 2, (0, 0), 2, &three)).expect("sound");
+    group.step(message(MsgAppend, 2, (0, 0), 2, &three)).expect("valid");
     settle(&mut group, &mut Vec::new());
     assert_eq!((group.last_index(), group.commit_index()), (3, 2));
 
@@ -310,13 +320,13 @@ fn a_member_that_contradicts_the_leader_ends_without_a_panic() {
     settle(&mut group, &mut Vec::new());
     assert_eq!((group.last(), group.commit_index()), (Cut { index: 3, term: 2 }, 2));
     // An entry that is not committed can be replaced.
-    group.step(message(MsgAppend, 3, (2, 2), 3, &[entry(3, 3)])).expect("sound");
+    group.step(message(MsgAppend, 3, (2, 2), 3, &[entry(3, 3)])).expect("valid");
     assert_eq!((group.last(), group.commit_index()), (Cut { index: 3, term: 3 }, 3));
 }
 
-/// raft-rs would send the entries again, but the leader may have counted on them.
+/// raft-rs would resend lost entries, but the leader may have counted them toward a quorum.
 #[test]
-fn a_leader_tells_a_follower_what_that_has_acknowledged() {
+fn heartbeats_carry_the_last_acknowledged_entry() {
     let voters = Voters { voters: vec![1, 2], learners: Vec::new() };
     let mut leader = Group::new(LaneId(0), 1, &voters, Recovered::default());
     let answer = |msg_type, term, index, reject| Message {
@@ -331,22 +341,22 @@ fn a_leader_tells_a_follower_what_that_has_acknowledged() {
     leader.campaign();
     settle(&mut leader, &mut Vec::new());
     for vote in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
-        leader.step(answer(vote, 1, 0, false)).expect("sound");
+        leader.step(answer(vote, 1, 0, false)).expect("valid");
         settle(&mut leader, &mut Vec::new());
     }
     assert!(leader.is_leader());
     leader.propose(Vec::new()).expect("leads");
     settle(&mut leader, &mut Vec::new());
     let response = MessageType::MsgAppendResponse;
-    leader.step(answer(response, 1, 7, false)).expect("an impossible answer is ignored");
+    leader.step(answer(response, 1, 7, false)).expect("an impossible response is ignored");
     assert_eq!(leader.matched(2), 0);
-    leader.step(answer(response, 1, 2, false)).expect("sound");
+    leader.step(answer(response, 1, 2, false)).expect("valid");
     leader.step(answer(response, 1, 2, true)).expect("ignored");
     leader.tick();
     let mut out = Output::default();
     leader.drain(&mut out);
     let heartbeat = out.messages.iter().find(|it| it.msg_type == MessageType::MsgHeartbeat);
-    let heartbeat = heartbeat.expect("one at each tick");
+    let heartbeat = heartbeat.expect("one heartbeat per tick");
     assert_eq!((heartbeat.index, heartbeat.log_term), (2, 1));
     assert!(out.messages.iter().all(|it| it.msg_type != MessageType::MsgAppend));
 }

@@ -1,4 +1,4 @@
-//! The records of a lane's log as text for people.
+//! Human-readable rendering of a lane's log records.
 
 use bytes::Buf as _;
 
@@ -6,8 +6,8 @@ use super::{HEAD_BYTES, StoredKind};
 use crate::keys::{LaneId, Revision};
 use crate::redo::Reader;
 
-/// Describes a record of a lane's log. Calls `show` with each line, and with the revision or stamp
-/// that it is about, if there is one. An entry has a line for each of its redo records.
+/// Renders a log record, one line per redo record. Calls `show` with each line and its revision or
+/// stamp, if any.
 ///
 /// ```text
 /// lane 0 entry 7 term 2: write at 5: put "a" (3 bytes)

@@ -1,8 +1,8 @@
-//! Lets a member that has lost its cluster continue without the others.
+//! Lets a member continue alone after the rest of its cluster is lost.
 //!
-//! As in any member without others, everything in its logs counts as committed: the newest entries may be acknowledged,
-//! and no other member can say so any more. Only what has no place in the order is dropped: epochs whose record is
-//! missing here, and epochs that began above a revision that is missing here.
+//! As in any single-member cluster, everything in its logs counts as committed: the latest entries
+//! may have been acknowledged, and no one is left to ask. Only what cannot be ordered is dropped:
+//! epochs whose record is missing here, and epochs that resume above a missing revision.
 //!
 //! ```text
 //! lane 0:  2  3 | epoch 2 with P = 4  5        4 was logged in lane 1, and never arrived here. Nothing above it
@@ -15,7 +15,7 @@ use crate::lane::Stored;
 use crate::order::EpochRecord;
 use crate::redo::{self, Configuration, Reader, Record, Seen};
 
-/// The version of the newest list of members in lane 0, committed or not. 0 if there is none.
+/// The latest membership version in lane 0, committed or not, or 0 if there is none.
 #[must_use]
 pub fn newest_version(recovery: &Recovery) -> u64 {
     let entries = recovery.lanes.first().into_iter().flat_map(|lane| lane.group.entries());
@@ -26,12 +26,12 @@ pub fn newest_version(recovery: &Recovery) -> u64 {
     versions.max().unwrap_or(0)
 }
 
-/// The records that must be appended to the logs, so that the next start finds only what can be used, and
-/// `configuration`, whose only member is this one. They must become durable in this order: lane 0, which decides what is
-/// dropped, comes last. So after a crash the same can be done again.
+/// Returns the log records that drop the unusable epochs and record `configuration`, whose only
+/// member is this one. They must become durable in order. Lane 0 determines what is dropped and
+/// comes last, so the operation can be redone after a crash.
 ///
 /// # Errors
-/// [`RecoverError::Lost`] if the checkpoint itself names an epoch that began above a missing revision.
+/// [`RecoverError::Lost`] if the checkpoint's own epoch resumes above a missing revision.
 pub fn leave_others(
     recovery: &Recovery,
     configuration: &Configuration,
@@ -60,7 +60,7 @@ pub fn leave_others(
     Ok(records)
 }
 
-/// The newest epoch such that no revision is missing up to the one with which it began.
+/// The latest epoch with no revision missing up to its resume revision.
 fn newest_usable_epoch(recovery: &Recovery) -> Result<u64, RecoverError> {
     let first = recovery.start.epochs.last().cloned().unwrap_or_default();
     let logged = epochs_in(&recovery.lanes[0].entries(u64::MAX)).collect::<Vec<_>>();

@@ -1,15 +1,15 @@
-//! A draft is the store of a shard that is built while the logs are still being read, which makes a start
-//! faster. Each lane has a draft, into which its own writes are installed.
+//! Drafts: shard stores that are built while the logs are still being read, to speed up startup.
+//! Each lane's writes are applied to its own draft.
 //!
-//! Which records are void, and which lane owns a key, is known only when all logs were read (R5, R10). Then
+//! Which records are void and which lane owns a key is known only after all logs have been read
+//! (R5, R10). At that point:
 //!
-//! - records above the cut of the next epoch, which are void, are removed;
-//! - keys that several lanes have written are put together. That happens if their range has moved, or in a
-//!   transaction over several shards. The lane that owns the key gets all its versions, in the order of their
-//!   revisions (R8).
+//! - Records above the next epoch's resume revision are void, and are removed.
+//! - Keys written by several lanes, after a range move or by a cross-shard transaction, are merged.
+//!   The owning lane receives all their versions in revision order (R8).
 //!
-//! A draft must not contain records that an earlier epoch has voided, since their revisions were used again.
-//! If there are any, all drafts of the member are dropped, the logs are read again, and everything is replayed.
+//! A draft must not contain records voided by an earlier epoch, since their revisions were reused.
+//! If there are any, all drafts are discarded, and the logs are read again for a full replay.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,11 +21,11 @@ use crate::redo::{SeenChange, Writes};
 use crate::route::RangeMap;
 use crate::shard::Shard;
 
-/// Key and value bytes that are installed together. They are sorted, so a large batch has several keys for each
-/// leaf of the index.
+/// Key and value bytes per batch. Batches are sorted, so a large one inserts several keys per index
+/// leaf.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Collects the writes of a lane in batches.
+/// Collects a lane's writes into batches.
 #[derive(Debug, Default)]
 pub(super) struct Collector {
     /// The revision and the first sub-revision of the last record.
@@ -34,15 +34,15 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    /// Adds the writes of one record. Returns false if there can be no draft.
+    /// Adds one record's writes. Returns false if drafting is impossible.
     pub(super) fn write(&mut self, at: Revision, writes: Writes<'_>) -> bool {
         let first = (at, writes.part.map_or(0, |part| part.first_sub));
         if first <= self.newest {
-            // The revision was used twice: the earlier records with it are void.
+            // The revision was reused, so the earlier records with it are void.
             return false;
         }
         self.newest = first;
-        // An eighth more, for headers and for the last record, which can exceed the limit.
+        // Reserve an extra eighth for headers and for the last record, which can overshoot.
         let batch = self.batch.get_or_insert_with(|| Batch::with_capacity(BATCH_BYTES / 8 * 9));
         for (sub, (key, change)) in writes.numbered() {
             let at = (at, sub);
@@ -62,20 +62,21 @@ impl Collector {
     }
 }
 
-/// First the writes of one lane; after `Draft::settle` the keys that its shard owns.
+/// Holds one lane's writes, and after `Draft::settle` the keys that its shard owns.
 pub struct Draft {
     store: Store,
     /// Whether any version has a lease.
     binds: bool,
-    /// The version of the range map in [`Draft::settle`].
+    /// The range map version used by [`Draft::settle`].
     map_version: u64,
 }
 
 impl Draft {
-    /// A draft with the checkpoint `base` and no newer versions.
+    /// Creates a draft on top of the checkpoint `base`.
     #[must_use]
     pub fn new(base: Option<&Arc<Base>>) -> Draft {
-        // The store owns all keys for now: to install a tombstone, it must find the key in the checkpoint.
+        // The store owns all keys for now, because applying a tombstone must find the key in the
+        // checkpoint.
         let mut store = Store::new();
         if let Some(base) = base {
             store.set_base(Arc::clone(base));
@@ -83,13 +84,13 @@ impl Draft {
         Draft { store, binds: false, map_version: 0 }
     }
 
-    /// Installs the next writes of the lane.
+    /// Applies the lane's next writes.
     pub fn install(&mut self, writes: Batch) {
         self.binds |= writes.binds();
         self.store.install_all(writes);
     }
 
-    /// Removes versions above `cut`, and gives each draft the keys that its lane owns by `map`.
+    /// Removes versions above `cut`, and moves each key to the draft of its owner in `map`.
     pub(super) fn settle(drafts: &mut [Draft], cut: Revision, map: &RangeMap) {
         for draft in &mut *drafts {
             draft.map_version = map.version();
@@ -105,14 +106,14 @@ impl Draft {
         drafts.iter_mut().zip(got).for_each(|(draft, got)| draft.binds |= got && binds);
     }
 
-    /// Whether the draft has the keys of its lane by this map.
+    /// Whether the draft was settled with this version of the map.
     #[must_use]
     pub fn knows(&self, map: &RangeMap) -> bool {
         self.map_version == map.version()
     }
 
-    /// Makes this the store of `shard`, which owns the ranges `owned`. Returns whether all keys of the leases are
-    /// known; see [`Shard::begin`].
+    /// Makes this the store of `shard`, which owns the ranges `owned`. Returns whether all leased
+    /// keys are known; see [`Shard::begin`].
     pub fn begin(self, shard: &mut Shard, owned: Vec<KeyRange>) -> bool {
         shard.begin_with(self.store, owned, self.binds)
     }

@@ -1,4 +1,4 @@
-//! Reads the records of one lane from the logs.
+//! Reads one lane's records from the logs.
 
 use bytes::{Buf, Bytes};
 
@@ -10,18 +10,18 @@ use crate::mvcc::Batch;
 use crate::order::{EpochRecord, Epochs, Runs};
 use crate::redo::{Configuration, Reader, Record, Seen};
 
-/// Gets the records of one lane one by one, in any order. Several lanes can be read in parallel.
+/// Consumes one lane's records in any order. Different lanes can be read in parallel.
 ///
-/// The records nearly always come in the order in which they were written. Then they are decoded at once. If a
-/// lane has moved between logs, or entries were overwritten, [`LaneReader::finish`] sorts and decodes them.
+/// Records almost always arrive in write order, and are then decoded immediately. If the lane moved
+/// between logs or entries were overwritten, [`LaneReader::finish`] sorts and decodes them.
 pub struct LaneReader<'a> {
     lane: LaneId,
     checkpoint: &'a CheckpointState,
     cut: Cut,
     records: Vec<(u8, Bytes)>,
-    /// Whether the writes go to a draft, so that the data of entries is not kept.
+    /// Whether the writes go to a draft, in which case entry data is not kept.
     is_drafting: bool,
-    /// Sequence number of the newest record, and index of the newest entry or of the cut.
+    /// The last record's sequence number, and the index of the last entry or the cut.
     newest: (u64, u64),
     is_in_order: bool,
     read: LaneRead,
@@ -33,19 +33,19 @@ pub struct LaneReader<'a> {
 pub struct LaneRead {
     pub(super) recovered: Recovered,
     sections: Vec<Section>,
-    /// In lane 0, records that change control state, with the index of their entry.
+    /// Lane 0 only: control records, with their entry index.
     pub(super) control: Vec<(u64, Record)>,
-    /// In lane 0, the recorded epochs.
+    /// Lane 0 only: the recorded epochs.
     pub(super) epochs: Vec<EpochRecord>,
-    /// In lane 0, the configurations, with the index of their entry.
+    /// Lane 0 only: memberships, with their entry index.
     pub(super) members: Vec<(u64, Configuration)>,
-    /// Size of all entries.
+    /// Total size of the entries.
     pub(super) bytes: u64,
-    /// Collects writes for a draft; `None` if there can be no draft.
+    /// Collects writes for a draft. `None` if drafting is impossible.
     collector: Option<Collector>,
 }
 
-/// All entries of one term. Their revisions ascend, and an epoch voids those above one limit.
+/// The entries of one term. Their revisions ascend, and an epoch voids those above a single limit.
 #[derive(Debug, Default)]
 struct Section {
     term: u64,
@@ -57,18 +57,17 @@ struct Section {
     newest: Revision,
 }
 
-/// How a record follows those before it.
+/// How a record relates to the preceding ones.
 enum RecordOrder {
     /// It needs no decoding: a hard state, or an entry up to the cut.
     NotNeeded,
-    /// The record is the next entry, with this index.
+    /// The next entry, with its index.
     Next(u64),
-    /// The record is not the next entry.
     OutOfOrder,
 }
 
 impl<'a> LaneReader<'a> {
-    /// A reader that keeps the entries.
+    /// Creates a reader that keeps the entries.
     #[must_use]
     pub fn new(lane: LaneId, checkpoint: &'a CheckpointState) -> LaneReader<'a> {
         let cut = checkpoint.lanes.get(usize::from(lane.0)).copied().unwrap_or_default();
@@ -85,7 +84,8 @@ impl<'a> LaneReader<'a> {
         }
     }
 
-    /// A reader that returns the writes for a [`Draft`](super::Draft), and keeps only index and term of the entries.
+    /// Creates a reader that returns the writes for a [`Draft`](super::Draft), and keeps only each
+    /// entry's index and term.
     #[must_use]
     pub fn drafting(lane: LaneId, checkpoint: &'a CheckpointState) -> LaneReader<'a> {
         let mut reader = LaneReader::new(lane, checkpoint);
@@ -94,8 +94,8 @@ impl<'a> LaneReader<'a> {
         reader
     }
 
-    /// Adds a record: kind and bytes as they were appended. Sometimes returns a batch of writes, which the draft
-    /// must install.
+    /// Adds a record as it was appended to the log. May return a batch of writes to apply to the
+    /// draft.
     pub fn record(&mut self, kind: u8, bytes: Bytes) -> Option<Batch> {
         let mut kept_bytes = if self.is_drafting { HEAD_BYTES } else { bytes.len() };
         if self.is_in_order && self.failed.is_none() {
@@ -112,13 +112,13 @@ impl<'a> LaneReader<'a> {
                 }
             }
         }
-        // A copy, because a slice would keep a whole segment of the log in memory, with all its padding.
+        // Copy, because a slice would keep the whole log segment in memory, padding included.
         let kept = Bytes::copy_from_slice(&bytes[..bytes.len().min(kept_bytes)]);
         self.records.push((kind, kept));
         self.read.collector.as_mut()?.take(false)
     }
 
-    /// The last writes for the draft, after all records were added.
+    /// Returns the remaining writes for the draft, once all records have been added.
     pub fn rest(&mut self) -> Option<Batch> {
         self.read.collector.as_mut()?.take(true)
     }
@@ -129,8 +129,8 @@ impl<'a> LaneReader<'a> {
             (Some(_), None) if kind == StoredKind::Reset as u8 => RecordOrder::OutOfOrder,
             (Some(_), None) => RecordOrder::NotNeeded,
             (Some(number), Some(index)) if number > sequence && index <= self.cut.index => {
-                // The log may begin anywhere up to the cut. But after an entry above the cut, none may follow
-                // from below it.
+                // The log may start anywhere up to the cut, but must not go back below the cut once
+                // it has passed it.
                 self.newest.0 = number;
                 if newest > self.cut.index {
                     RecordOrder::OutOfOrder
@@ -146,15 +146,13 @@ impl<'a> LaneReader<'a> {
         }
     }
 
-    /// Must be called after all records were added.
-    ///
-    /// # Errors
-    /// [`RecoverError`] if the records contradict each other or the checkpoint.
+    /// Call after the last record. Fails if the records contradict each other or the checkpoint.
     pub fn finish(self) -> Result<LaneRead, RecoverError> {
         let LaneReader { lane, checkpoint, cut, mut read, .. } = self;
         let recovered = Recovered::assemble(self.records, cut)
             .map_err(|source| RecoverError::Lane { lane: lane.0, source })?;
-        // The last entries that were read may be void, because later ones were recycled in another log.
+        // The last entries read may be void, superseded by records in another log that have been
+        // recycled.
         let is_in_order = self.is_in_order && recovered.last_index() == self.newest.1;
         if self.is_drafting {
             read.collector.take_if(|_| !is_in_order);
@@ -229,13 +227,13 @@ impl LaneRead {
         Ok(())
     }
 
-    /// Whether the draft has got all writes.
+    /// Whether the draft received all writes.
     pub(super) fn is_drafted(&self) -> bool {
         self.collector.is_some()
     }
 
-    /// Whether no record of the lane is void by `epochs`. The next epoch may still void some, but these can be
-    /// removed from a draft.
+    /// Whether `epochs` void none of the lane's records. The next epoch may still void some, but
+    /// those can be removed from a draft.
     pub(super) fn is_kept(&self, lane: LaneId, epochs: &Epochs) -> bool {
         let limit = |term| epochs.limit(lane, term).unwrap_or(Revision::MAX);
         let is_kept = |section: &Section| section.newest <= limit(section.term);
@@ -248,13 +246,13 @@ impl LaneRead {
         self.sections.iter().all(is_kept) && self.control.iter().all(takes_effect)
     }
 
-    /// The highest revision in the lane, also if it is void.
+    /// The highest revision in the lane, void or not.
     pub(super) fn newest(&self) -> Revision {
         let newest = self.sections.iter().map(|section| section.newest);
         newest.max().unwrap_or(Revision::ZERO)
     }
 
-    /// The revisions of the lane that are not void.
+    /// The lane's revisions that are not void.
     pub(super) fn kept_runs(
         &mut self,
         lane: LaneId,

@@ -1,18 +1,19 @@
-//! Merges the committed records of all lanes in the order of their revisions (R8): at a start, on a
-//! follower, and on a leader before it begins an epoch.
+//! Merges the committed records of all lanes in revision order (R8): at startup, on a follower, and
+//! on a leader before it starts an epoch.
 //!
-//! Each core has its own [`Merge`], which gets the committed entries of all lanes. The core installs only
-//! the keys that it owns. So cores do not wait for each other, and every shard gets the versions of a key in
-//! ascending order.
+//! Each core has its own [`Merge`], which receives the committed entries of all lanes, and applies
+//! only the keys that the core owns. Cores therefore never wait for each other, and every shard
+//! sees a key's versions in ascending order.
 //!
 //! ```text
 //! lane 0:  2     5  grant(5)  6          merged:  2 3 4 5 grant 6 7
 //! lane 1:     3 4           [8]  7       8 is void: an epoch with P = 6 began after it, and used 7 again
 //! ```
 //!
-//! In a lane, revisions ascend, except those that an epoch voided. So there is one cursor for each lane, and
-//! the one with the lowest revision is next. A control record comes after the revision of its stamp. A large revision has
-//! several consecutive records in one lane, and counts only with the last one (R16).
+//! Within a lane, revisions ascend, apart from voided ones. So the merge keeps one cursor per lane
+//! and advances the one with the lowest revision. A control record follows the revision of its
+//! stamp. A large revision spans consecutive records in one lane, and is complete only with the
+//! last (R16).
 
 pub mod alone;
 mod draft;
@@ -36,25 +37,26 @@ use crate::lane::{Committed, Cut};
 use crate::order::{EpochRecord, Epochs, Runs, epoch};
 use crate::redo::{self, Reader, Record, Seen, Writes};
 
-/// Committed entries of one lane in their order. All cores share them; the last one that has read them frees
-/// their memory.
+/// A batch of consecutive committed entries of one lane, shared by all cores.
 pub type CommittedEntries = Arc<Vec<Committed>>;
 
-/// The next record in the order.
+/// The next record in revision order.
 #[derive(Debug)]
 pub enum Item<'a> {
-    /// The writes of one revision, or a part of them. If they are the deletions of a lease that ended, with that lease.
+    /// The writes of one revision, or part of them. The lease is set if they delete the keys of a
+    /// revoked lease.
     Writes(Revision, Option<LeaseId>, Writes<'a>),
-    /// A change of control state. Also the end of a lease that had no key, or whose deletions are already installed.
+    /// A control state change. This includes revoking a lease that has no keys, or whose keys are
+    /// already deleted.
     Control(&'a Record),
 }
 
-/// The records of all lanes that are committed and not installed yet.
+/// The records of all lanes that are committed but not yet applied.
 #[derive(Debug, Default)]
 pub struct Merge {
-    /// Everything up to this revision is installed.
+    /// Everything up to this revision is applied.
     at: Revision,
-    /// The last revision that was visited completely. It is above `at` while a step is not finished.
+    /// The last fully visited revision. It is above `at` while a step is unfinished.
     visited: Revision,
     /// See [`Merge::missing`].
     missing: Option<Revision>,
@@ -66,64 +68,62 @@ pub struct Merge {
 struct Lane {
     pieces: VecDeque<CommittedEntries>,
     position: RecordPosition,
-    /// The index of the newest entry that was received.
+    /// The index of the last entry received.
     newest: u64,
-    /// All records up to the end of this entry are installed or void.
+    /// All records up to and including this entry are applied or void.
     passed: Cut,
-    /// The term and the number of the latest large revision whose last part was received.
+    /// The term and revision of the latest large revision whose last part was received.
     completed: Option<(u64, Revision)>,
 }
 
-/// The position of a record in the pieces of a lane.
+/// The position of a record in a lane's `pieces`.
 #[derive(Clone, Copy, Debug, Default)]
 struct RecordPosition {
     piece: usize,
-    /// Index of the entry in the piece.
     entry: usize,
     /// Offset in the entry's data.
     at: usize,
 }
 
 impl Merge {
-    /// Continues after a state at revision `at` that contains all entries up to `cuts`, one for each lane.
+    /// Resumes from a state at revision `at` that contains each lane's entries up to `cuts`.
     #[must_use]
     pub fn new(at: Revision, cuts: &[Cut], epochs: Epochs) -> Merge {
         let lane = |cut: &Cut| Lane { newest: cut.index, passed: *cut, ..Lane::default() };
         Merge { at, epochs, lanes: cuts.iter().map(lane).collect(), ..Merge::default() }
     }
 
-    /// The revision up to which everything is installed.
+    /// The revision up to which everything is applied.
     #[must_use]
     pub fn at(&self) -> Revision {
         self.at
     }
 
-    /// The revision at which the last [`Merge::step`] has stopped because no lane has it. Revisions have no gaps (R3), so
-    /// entries were lost.
+    /// The revision at which the last [`Merge::step`] stopped because no lane has it. Revisions
+    /// have no gaps (R3), so this means that entries were lost.
     #[must_use]
     pub fn missing(&self) -> Option<Revision> {
         self.missing
     }
 
-    /// The epochs that were recorded.
     #[must_use]
     pub fn epochs(&self) -> &Epochs {
         &self.epochs
     }
 
-    /// The index of the newest entry of a lane that was received.
+    /// The index of the last entry received for `lane`.
     #[must_use]
     pub fn newest(&self, lane: LaneId) -> u64 {
         self.lanes[usize::from(lane.0)].newest
     }
 
-    /// The newest entry of a lane such that all records up to its end are installed or void.
+    /// The last entry of `lane` up to which all records are applied or void.
     #[must_use]
     pub fn passed(&self, lane: LaneId) -> Cut {
         self.lanes[usize::from(lane.0)].passed
     }
 
-    /// Adds the next committed entries of a lane. Entries that were added before are ignored.
+    /// Adds a lane's next committed entries, ignoring duplicates.
     pub fn push(&mut self, lane: LaneId, piece: CommittedEntries) {
         let lane = &mut self.lanes[usize::from(lane.0)];
         let ends = piece.first().zip(piece.last());
@@ -145,34 +145,33 @@ impl Merge {
         lane.pieces.push_back(piece);
     }
 
-    /// Adds an epoch that is recorded in lane 0. Records that it voids are not installed from now on. An epoch that is
-    /// older than the latest one is ignored: it is known, or has no effect any more.
+    /// Adds an epoch recorded in lane 0, so that the records it voids are skipped from now on. An
+    /// epoch older than the latest is ignored, since it is either known or irrelevant.
     ///
     /// # Errors
-    /// If its cut is below that of the epoch before, since clients may have seen revisions up to there. Also if
-    /// the latest epoch has the same number and differs: the record is of another history.
+    /// If its resume revision is below the previous epoch's, which clients may have seen, or if it
+    /// differs from the latest epoch with the same number and so belongs to another history.
     pub fn learn(&mut self, epoch: EpochRecord) -> Result<(), epoch::OutOfOrder> {
         let is_new = self.epochs.last().is_none_or(|last| last.epoch <= epoch.epoch);
         if is_new { self.epochs.push(epoch) } else { Ok(()) }
     }
 
-    /// P of R5: the highest revision such that all revisions up to it were received.
-    ///
-    /// # Panics
-    /// If the revisions of a lane do not ascend.
+    /// The resume revision P (R5): the highest revision up to which none is missing. Panics if a
+    /// lane's revisions do not ascend.
     #[must_use]
     pub fn cut(&self) -> Revision {
         self.cut_up_to(u64::MAX)
     }
 
-    /// The highest revision such that all revisions up to it were received and cannot become void any more (R12). Entries of
-    /// an epoch count only if its record was received, because it may void entries before them.
+    /// The highest revision up to which none is missing or can still become void (R12). An epoch's
+    /// entries count only once its record has arrived, because that record may void earlier
+    /// entries.
     #[must_use]
     pub fn proven(&self) -> Revision {
         self.cut_up_to(self.epochs.last().map_or(0, |last| last.epoch))
     }
 
-    /// [`Merge::cut`] of the entries up to this term.
+    /// [`Merge::cut`], considering only entries up to `term_max`.
     fn cut_up_to(&self, term_max: u64) -> Revision {
         let runs = (0..).map(LaneId).zip(&self.lanes).map(|(number, lane)| {
             let mut runs = Runs::default();
@@ -194,12 +193,12 @@ impl Merge {
         epoch::cut(self.at.max(self.visited), &runs.collect::<Vec<_>>())
     }
 
-    /// Visits the next records up to revision `upto`, of about `bytes_max` bytes together. All records up to there
-    /// must have been received. Returns whether `upto` was reached; then [`Merge::at`] is `upto`. Never goes
-    /// past a [missing](Merge::missing) revision.
+    /// Visits about `bytes_max` of the next records up to revision `upto`, all of which must have
+    /// been received. Returns whether `upto` was reached, in which case it becomes [`Merge::at`].
+    /// Never passes a [missing](Merge::missing) revision.
     ///
-    /// If `upto` is reached and followed by a large revision that is committed, all parts of that one except the last are
-    /// visited, too. No epoch can void them (R5), and this way followers apply them at the same time as the leader.
+    /// If a committed large revision follows `upto`, all its parts but the last are visited too. No
+    /// epoch can void them (R5), and followers thus apply them at the same time as the leader.
     pub fn step(
         &mut self,
         upto: Revision,
@@ -269,7 +268,7 @@ enum Next<'a> {
 }
 
 impl Next<'_> {
-    /// The position in the order: a control record comes after the revision of its stamp.
+    /// The sort key. A control record follows the revision of its stamp.
     fn order(&self) -> (Revision, bool) {
         match self {
             Next::Writes(revision, ..) => (*revision, false),
@@ -282,14 +281,15 @@ impl Next<'_> {
 struct LaneCursor<'a> {
     number: LaneId,
     pieces: &'a VecDeque<CommittedEntries>,
-    /// The position of the record that was returned last.
+    /// The position of the last record returned.
     position: RecordPosition,
-    /// Reads the records after it in the same entry.
+    /// Reads the remaining records of the current entry.
     reader: Option<Reader<'a>>,
     /// Records of this entry above this revision are void.
     limit: Revision,
     passed: Cut,
-    /// Whether the record that was returned last leaves its revision incomplete. A cut must not be within a revision.
+    /// Whether the last record returned leaves its revision incomplete. A cut must not split a
+    /// revision.
     is_within_revision: bool,
     completed: Option<(u64, Revision)>,
 }
@@ -308,12 +308,12 @@ impl<'a> LaneCursor<'a> {
         }
     }
 
-    /// The term of the record that was returned last.
+    /// The term of the last record returned.
     fn term(&self) -> u64 {
         self.pieces[self.position.piece][self.position.entry].term
     }
 
-    /// The next record that is not void and not yet contained in a state at revision `at`.
+    /// Returns the next record that is neither void nor already part of the state at revision `at`.
     fn step(&mut self, at: Revision, epochs: &Epochs) -> Option<Next<'a>> {
         loop {
             let Some(reader) = &mut self.reader else {
@@ -330,7 +330,7 @@ impl<'a> LaneCursor<'a> {
                 continue;
             };
             self.position.at = reader.at();
-            // All entries were checked before: when they came from another member, or were read from the log.
+            // Entries were validated when they were received or read from the log.
             let Some(seen) = reader.record().expect("a batch of redo records") else {
                 let entry = &self.pieces[self.position.piece][self.position.entry];
                 if !std::mem::take(&mut self.is_within_revision) {
@@ -364,7 +364,7 @@ impl<'a> LaneCursor<'a> {
     }
 }
 
-/// The epochs that are recorded in `entries` of lane 0. An epoch record is always the first of its entry.
+/// The epochs recorded in lane 0's `entries`. An epoch record always comes first in its entry.
 pub fn epochs_in(entries: &[Committed]) -> impl Iterator<Item = EpochRecord> {
     entries.iter().filter_map(|entry| match Reader::new(&entry.data).record() {
         Ok(Some(Seen::Other(Record::Epoch { epoch, cut, barriers }))) => {

@@ -1,5 +1,5 @@
-//! What the logs of a member prove to be committed. A member of a cluster may not show less than before its last end,
-//! also while it has no leader (R12).
+//! What a member's logs prove to be committed. After a restart, a member must not expose less than
+//! it did before, even without a leader (R12).
 
 use bytes::Bytes;
 
@@ -8,26 +8,28 @@ use crate::lane::Recovered;
 use crate::order::Epochs;
 use crate::redo::{Control, Reader, Record, Seen};
 
-/// See the module's documentation.
+/// The committed state that recovery can establish without a leader.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Proven {
-    /// Per lane the newest entry that is known to be committed.
+    /// For each lane, the last entry known to be committed.
     pub commits: Vec<u64>,
-    /// Whether the entries after these have nothing that clients can see without a leader. Otherwise they may have seen it
-    /// already, since it may be committed.
+    /// Whether the later entries contain nothing that is visible without a leader. If false,
+    /// clients may already have seen more than `commits`.
     pub is_all: bool,
-    /// The newest recorded epoch, committed or not. This member may have followed its leader, so it must not follow an
-    /// earlier one.
+    /// The latest recorded epoch, committed or not. This member may have followed its leader, so it
+    /// must not follow an earlier one.
     pub epoch: u64,
-    /// The highest revision of this epoch in the logs, committed or not. Clients may have seen it.
+    /// That epoch's highest revision in the logs, committed or not. Clients may have seen it.
     pub revision: Revision,
-    /// The last entry of this epoch in lane 0, committed or not. Its control records may have been in effect.
+    /// That epoch's last entry in lane 0, committed or not. Its control records may have taken
+    /// effect.
     pub control_index: u64,
 }
 
 impl Proven {
     pub(super) fn of(lanes: &[Recovered], epochs: &Epochs) -> Proven {
-        // Revisions of an epoch count only if its record is committed, also where their entries are known to be.
+        // An epoch's revisions count only if its record is committed, even if their own entries
+        // are.
         let Some(first) = lanes.first() else { return Proven::default() };
         let late = first.entries().filter(|(index, ..)| *index > first.committed());
         let late: Vec<u64> = late.filter_map(|(_, _, data)| epoch_in(data)).collect();
@@ -53,16 +55,15 @@ impl Proven {
     }
 }
 
-/// Index and data of the entries of one term.
+/// The index and data of one term's entries, in reverse order.
 fn newest_first(lane: &Recovered, term: u64) -> impl Iterator<Item = (u64, &Bytes)> {
     let entries = lane.entries().rev().skip_while(move |(_, it, _)| *it > term);
     entries.take_while(move |(_, it, _)| *it == term).map(|(index, _, data)| (index, data))
 }
 
-/// The records of an entry.
 fn records_in(data: &[u8]) -> impl Iterator<Item = Seen<'_>> {
     let mut reader = Reader::new(data);
-    // All entries were checked when they were read.
+    // Entries were validated when they were read.
     std::iter::from_fn(move || reader.record().expect("a batch of redo records"))
 }
 
@@ -76,7 +77,7 @@ fn last_revision_in(data: &[u8]) -> Option<Revision> {
     revisions.last()
 }
 
-/// The epoch that an entry records, if it does.
+/// The epoch that an entry records, if any.
 fn epoch_in(data: &[u8]) -> Option<u64> {
     match Reader::new(data).record() {
         Ok(Some(Seen::Other(Record::Epoch { epoch, .. }))) => Some(epoch),

@@ -1,14 +1,14 @@
-//! Recovers the state of a member from its checkpoint and its logs.
+//! Recovers a member's state from its checkpoint and logs.
 //!
 //! ```text
 //! LaneReader   reads the entries of one lane, in any thread
 //! Draft        the store of a shard, built from these entries
-//! join         puts all lanes together: finds contradictions, epochs, and the revision to begin with
+//! join         combines the lanes: finds inconsistencies, epochs and the starting revision
 //! ```
 //!
-//! In a member without others, all entries of the logs are committed. So they are installed in drafts while they
-//! are read, and the member begins with all of them. In a cluster, or if drafts are not possible (which is known only
-//! after all logs were read), the member begins with the checkpoint, and installs entries when they are committed.
+//! In a single-member cluster, all logged entries are committed, so they are applied to drafts as
+//! they are read. With other members, or if drafting turns out to be impossible after all logs have
+//! been read, the member starts from the checkpoint and applies entries as they become committed.
 
 use std::sync::Arc;
 
@@ -26,55 +26,36 @@ use crate::mvcc::base::Base;
 use crate::order::{EpochRecord, Epochs, OutOfOrder};
 use crate::redo::{Configuration, Control, Malformed, Reader, Record, Seen};
 
-/// Why the logs cannot be used, though every frame passed its checksum.
+/// Why the logs are unusable, although every frame passed its checksum.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// A lane's Raft entries contradict each other.
     #[error("lane {lane}: {source}")]
-    Lane {
-        /// Which lane.
-        lane: u16,
-        /// What is wrong.
-        source: Damaged,
-    },
-    /// An entry is no batch of redo records.
+    Lane { lane: u16, source: Damaged },
+    /// An entry is not a valid batch of redo records.
     #[error("lane {lane}, entry {index}: {source}")]
-    Entry {
-        /// Which lane.
-        lane: u16,
-        /// Which entry.
-        index: u64,
-        /// What is wrong.
-        source: Malformed,
-    },
+    Entry { lane: u16, index: u64, source: Malformed },
     /// The revisions of a lane do not ascend.
     #[error("lane {lane}, entry {index}: revision {revision} is not above those before it", revision = revision.0)]
-    Order {
-        /// Which lane.
-        lane: u16,
-        /// Which entry.
-        index: u64,
-        /// The revision that is too low.
-        revision: Revision,
-    },
+    Order { lane: u16, index: u64, revision: Revision },
     /// The recorded epochs contradict each other or the checkpoint.
     #[error(transparent)]
     Epoch(#[from] OutOfOrder),
-    /// Revisions below the beginning of an epoch are missing. Clients may have seen them.
+    /// Revisions up to an epoch's resume revision are missing, and clients may have seen them.
     #[error(
         "revisions up to {served} were served, checkpoint and logs hold those up to {held}",
         served = served.0, held = held.0
     )]
     Lost {
-        /// The revision with which the newest epoch began.
+        /// The latest epoch's resume revision.
         served: Revision,
-        /// The highest revision such that no lower one is missing.
+        /// The highest revision up to which none is missing.
         held: Revision,
     },
 }
 
 impl RecoverError {
-    /// Whether the logs have something that only a newer release can have written.
+    /// Whether the logs contain something that only a newer release can have written.
     #[must_use]
     pub fn is_newer(&self) -> bool {
         matches!(
@@ -90,16 +71,16 @@ impl RecoverError {
 pub struct CheckpointState {
     /// R: the checkpoint contains every revision up to this one.
     pub at: Revision,
-    /// Per lane the last entry such that the checkpoint contains all records up to it. A lane that is not
-    /// listed has none.
+    /// For each lane, the last entry up to which the checkpoint contains every record. It contains
+    /// nothing of unlisted lanes.
     pub lanes: Vec<Cut>,
-    /// The newest epoch, and all epochs that void entries above `lanes`.
+    /// The latest epoch, plus any epochs that void entries after `lanes`.
     pub epochs: Epochs,
-    /// The control state. It may already include some records above the cut of lane 0. They are applied again
-    /// in their order, which leads to the same state, because control records set values (R13). Those with
-    /// older users are skipped.
+    /// May already reflect some records after lane 0's cut. Replaying those in order yields the
+    /// same state, because control records only set values (R13) and stale auth records are
+    /// skipped.
     pub control: ControlState,
-    /// The members of the cluster, if the checkpoint contains them.
+    /// The membership, if the checkpoint contains one.
     pub members: Option<Configuration>,
 }
 
@@ -111,10 +92,7 @@ impl Default for CheckpointState {
 }
 
 impl CheckpointState {
-    /// Everything in a checkpoint except the keys, from its manifest.
-    ///
-    /// # Errors
-    /// [`Malformed`] if this release does not write such a control state.
+    /// Decodes a manifest's control state. Fails if this release cannot read it.
     pub fn of(manifest: &Manifest) -> Result<CheckpointState, Malformed> {
         let (at, lanes) = (manifest.at, manifest.cuts.clone());
         let mut checkpoint = CheckpointState { at, lanes, ..CheckpointState::default() };
@@ -122,7 +100,7 @@ impl CheckpointState {
         while let Some(record) = records.record()? {
             match record {
                 Seen::Other(Record::Epoch { epoch, cut, barriers }) => {
-                    // The epochs are stored in order, so none is refused.
+                    // Epochs are stored in order, so this cannot fail.
                     let _ = checkpoint.epochs.push(EpochRecord { epoch, cut, barriers });
                 }
                 Seen::Other(Record::Members(members)) => checkpoint.members = Some(members),
@@ -135,54 +113,51 @@ impl CheckpointState {
     }
 }
 
-/// The state with which all cores begin.
+/// The initial state of every core.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Start {
-    /// Everything up to this revision is installed: in the checkpoint, or in the drafts.
+    /// Everything up to this revision is in the checkpoint or the drafts.
     pub at: Revision,
-    /// The control state there.
+    /// The control state at `at`.
     pub control: ControlState,
-    /// The recorded epochs.
     pub epochs: Epochs,
-    /// Per lane the last entry such that all records up to it are installed.
+    /// For each lane, the last entry up to which all records are applied.
     pub cuts: Vec<Cut>,
-    /// Whether the logs have records that are void, or will be void in the next epoch. After a recorded epoch has
-    /// voided them, a start must read the logs twice.
+    /// Whether the logs contain records that are void, or that the next epoch will void. Once a
+    /// recorded epoch has voided them, recovery must read the logs twice.
     pub has_void: bool,
-    /// The newest configuration that is known to be committed, if one was ever logged.
+    /// The latest membership known to be committed, if one was ever logged.
     pub members: Option<Configuration>,
-    /// What the logs prove to be committed.
     pub proven: Proven,
 }
 
-/// The state that was recovered from checkpoint and logs.
+/// The state recovered from the checkpoint and logs.
 #[derive(Debug, Default)]
 pub struct Recovery {
-    /// The state for all cores.
     pub start: Start,
     /// The state of each lane, for the core that owns it.
     pub lanes: Vec<LanePast>,
-    /// Size of the entries above the checkpoint.
+    /// Total size of the entries after the checkpoint.
     pub bytes: u64,
-    /// The revision with which the newest epoch began.
+    /// The latest epoch's resume revision.
     pub served: Revision,
-    /// The highest revision such that no lower one is missing.
+    /// The highest revision up to which none is missing.
     pub held: Revision,
-    /// Whether the cluster had other members at any time that the logs and the checkpoint know of.
+    /// Whether the logs or the checkpoint show that the cluster ever had other members.
     pub has_others: bool,
-    /// Set if the revisions of a lane do not ascend. With other members this is no damage: they have the record of an
-    /// epoch that voids some of them, and it has not arrived here yet.
+    /// Set if a lane's revisions do not ascend. With other members this is not corruption: an epoch
+    /// voided some of them, and its record has not arrived here yet.
     pub disorder: Option<RecoverError>,
 }
 
 impl Recovery {
-    /// The records that a start must make durable first: see [`Recovered::take_reset`].
+    /// The records that must be made durable first; see [`Recovered::take_reset`].
     pub fn take_resets(&mut self) -> Vec<(LaneId, Stored)> {
         let lanes = (0..).map(LaneId).zip(&mut self.lanes);
         lanes.filter_map(|(lane, past)| Some((lane, past.group.take_reset()?))).collect()
     }
 
-    /// Merges the entries of all lanes, without the epochs after `epoch`.
+    /// Merges the entries of all lanes, ignoring epochs after `epoch`.
     #[must_use]
     pub fn merge(&self, epoch: u64) -> Merge {
         let Start { at, cuts, epochs, .. } = &self.start;
@@ -196,11 +171,12 @@ impl Recovery {
         merge
     }
 
-    /// Checks that nothing is missing, unless there are other members that could have it.
+    /// Checks that nothing is missing, unless other members could supply it.
     ///
     /// # Errors
-    /// [`RecoverError::Lost`] if revisions below the beginning of the newest epoch are missing,
-    /// [`RecoverError::Lane`] if checkpoint and log have different entries at the cut, [`Recovery::disorder`].
+    /// [`RecoverError::Lost`] if revisions up to the latest epoch's resume revision are missing,
+    /// [`RecoverError::Lane`] if the checkpoint and a log disagree at the cut, or
+    /// [`Recovery::disorder`].
     pub fn whole(mut self) -> Result<Recovery, RecoverError> {
         if self.has_others {
             return Ok(self);
@@ -221,26 +197,23 @@ impl Recovery {
 /// The recovered state of one lane.
 #[derive(Debug, Default)]
 pub struct LanePast {
-    /// The state of its Raft group.
     pub group: Recovered,
-    /// The store of its shard, if it was built while the logs were read.
+    /// Its shard's store, if one was built while reading the logs.
     pub draft: Option<Box<Draft>>,
 }
 
 impl LanePast {
-    /// The entries up to this term.
     pub(super) fn entries(&self, term_max: u64) -> Vec<Committed> {
         let entries = self.group.entries().take_while(|(_, term, _)| *term <= term_max);
         entries.map(|(index, term, data)| Committed { index, term, data: data.clone() }).collect()
     }
 }
 
-/// Recovers the state from the records of all logs: per lane, in any order, kind and bytes as they were
-/// appended. Records that `checkpoint` contains are ignored.
+/// Recovers the state from each lane's (kind, bytes) log records, in any order. Records covered by
+/// `checkpoint` are ignored.
 ///
-/// # Errors
-/// [`RecoverError`] if the records contradict each other or the checkpoint: because of a bug, a newer
-/// format, or files that do not belong together.
+/// Fails if the records contradict each other or the checkpoint, which indicates a bug, a newer
+/// format, or mismatched files.
 pub fn recover(
     records: Vec<Vec<(u8, Bytes)>>,
     checkpoint: &CheckpointState,
@@ -256,11 +229,8 @@ pub fn recover(
     join(read.collect::<Result<_, _>>()?, checkpoint)
 }
 
-/// As [`recover`], with drafts of the shards, for a member without others whose checkpoint is `base`. `None` if
-/// drafts are not possible.
-///
-/// # Errors
-/// As [`recover`].
+/// Like [`recover`], but builds drafts on top of `base`, for a single-member cluster. Returns
+/// `None` if drafting is impossible.
 pub fn recover_drafted(
     records: Vec<Vec<(u8, Bytes)>>,
     checkpoint: &CheckpointState,
@@ -279,10 +249,7 @@ pub fn recover_drafted(
     join_drafts(read.collect::<Result<_, RecoverError>>()?, checkpoint)
 }
 
-/// The second half of [`recover`]: puts together what was read of each lane.
-///
-/// # Errors
-/// As [`recover`].
+/// The second half of [`recover`]: combines the lanes.
 pub fn join(
     mut lanes: Vec<LaneRead>,
     checkpoint: &CheckpointState,
@@ -297,7 +264,7 @@ pub fn join(
     let served = epochs.last().map_or(held, |last| last.cut);
     let has_others = has_others(&lanes, checkpoint);
     let mut control = checkpoint.control.clone();
-    // The range map concerns only this member (R10), so the newest one can be used even if it is not committed.
+    // The range map is local to this member (R10), so the latest one is usable even if uncommitted.
     let maps = lanes.iter().flat_map(|lane| &lane.control);
     let maps = maps.filter(|(_, record)| is_map(record));
     maps.for_each(|(_, record)| control.apply(record));
@@ -306,24 +273,20 @@ pub fn join(
     let bytes = lanes.iter().map(|lane| lane.bytes).sum();
     let groups = raised(lanes, &epochs);
     let proven = Proven::of(&groups, &epochs);
-    // Epochs in the logs count only when they are committed.
+    // Logged epochs take effect only once they are committed.
     let (at, epochs) = (checkpoint.at, checkpoint.epochs.clone());
     let start = Start { at, control, epochs, cuts, has_void: has_void || above, members, proven };
     let lanes = groups.into_iter().map(|group| LanePast { group, draft: None }).collect();
     Ok(Recovery { start, lanes, bytes, served, held, has_others, disorder })
 }
 
-/// The second half of [`recover_drafted`]: puts together what was read of each lane, and the drafts, which have
-/// installed all writes.
-///
-/// # Errors
-/// As [`recover`].
+/// The second half of [`recover_drafted`]: combines the lanes and their completed drafts.
 pub fn join_drafts(
     lanes: Vec<(LaneRead, Draft)>,
     checkpoint: &CheckpointState,
 ) -> Result<Option<Recovery>, RecoverError> {
     let (mut lanes, mut drafts): (Vec<_>, Vec<_>) = lanes.into_iter().unzip();
-    // The keys of a shard can be in the draft of any lane, so all drafts are needed.
+    // A shard's keys can be in any lane's draft, so all drafts are needed.
     if !lanes.iter().all(LaneRead::is_drafted) || has_others(&lanes, checkpoint) {
         return Ok(None);
     }
@@ -332,13 +295,13 @@ pub fn join_drafts(
         return Ok(None);
     }
     let (held, has_void) = held(&mut lanes, &epochs, checkpoint)?;
-    // In a member without others, all entries are committed.
+    // In a single-member cluster, all entries are committed.
     let members = members(&lanes, checkpoint, true);
     let (at, served) = (held, epochs.last().map_or(held, |last| last.cut));
     let mut control = checkpoint.control.clone();
     for (_, record) in &lanes[0].control {
-        // The stamp does not show whether the checkpoint contains the record, since several records can have the
-        // same stamp. So all of them are applied, some for the second time.
+        // Records can share a stamp, so the stamp does not tell whether the checkpoint contains
+        // one. Apply them all, some for the second time.
         if is_map(record) || record.at().is_none_or(|stamp| stamp <= at) {
             control.apply(record);
         }
@@ -356,7 +319,7 @@ pub fn join_drafts(
     Recovery { start, lanes, bytes, served, held, has_others, disorder }.whole().map(Some)
 }
 
-/// Whether there is any configuration with more than one member, committed or not.
+/// Whether any membership, committed or not, has more than one member.
 fn has_others(lanes: &[LaneRead], checkpoint: &CheckpointState) -> bool {
     let logged = lanes.first().into_iter().flat_map(|lane| &lane.members);
     let logged = logged.map(|(_, configuration)| configuration);
@@ -367,9 +330,9 @@ fn is_map(record: &Record) -> bool {
     matches!(record, Record::Control { control: Control::Map { .. }, .. })
 }
 
-/// The epochs that are recorded in checkpoint and logs.
+/// The epochs recorded in the checkpoint and the logs.
 fn epochs(lanes: &[LaneRead], checkpoint: &CheckpointState) -> Result<Epochs, RecoverError> {
-    // Sorted, because the log can have epochs that are older than the newest one of the checkpoint.
+    // Sort, because the log can contain epochs older than the checkpoint's latest.
     let found = lanes.iter().flat_map(|lane| &lane.epochs).chain(checkpoint.epochs.iter());
     let mut found: Vec<&EpochRecord> = found.collect();
     found.sort_by_key(|record| record.epoch);
@@ -378,7 +341,7 @@ fn epochs(lanes: &[LaneRead], checkpoint: &CheckpointState) -> Result<Epochs, Re
     Ok(epochs)
 }
 
-/// The newest configuration that this member knows to be committed. It must count before the member votes (R12).
+/// The latest membership known to be committed. It must take effect before the member votes (R12).
 fn members(
     lanes: &[LaneRead],
     checkpoint: &CheckpointState,
@@ -395,7 +358,7 @@ fn has_void(lanes: &[LaneRead], epochs: &Epochs) -> bool {
     !(0..).map(LaneId).zip(lanes).all(|(lane, read)| read.is_kept(lane, epochs))
 }
 
-/// The highest revision such that checkpoint and lanes have all revisions up to it, and whether there are higher ones.
+/// Returns the highest revision up to which none is missing, and whether there are higher ones.
 fn held(
     lanes: &mut [LaneRead],
     epochs: &Epochs,
@@ -408,8 +371,8 @@ fn held(
     Ok((held, newest > held))
 }
 
-/// The groups of all lanes. Lane 0 gets the highest term of all lanes and epochs: the number of the next epoch is its
-/// next term, which must be higher than all of these.
+/// Returns each lane's Raft state, with lane 0 raised to the highest term of any lane or epoch.
+/// Lane 0's next term numbers the next epoch, and must exceed them all.
 fn raised(lanes: Vec<LaneRead>, epochs: &Epochs) -> Vec<Recovered> {
     let mut groups: Vec<_> = lanes.into_iter().map(|lane| lane.recovered).collect();
     let term = groups.iter().map(Recovered::term).chain(epochs.last().map(|last| last.epoch)).max();

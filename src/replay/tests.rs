@@ -38,7 +38,7 @@ impl Lane {
         self
     }
 
-    /// The entry that opens a term.
+    /// Appends the empty entry that starts a term.
     fn opens(mut self, term: u64) -> Lane {
         self.term = term;
         self.entry(&[])
@@ -64,7 +64,7 @@ fn grant(stamp: i64, lease: i64) -> Record {
     control(stamp, Control::Grant { lease: LeaseId(lease), ttl_s: 100 + stamp })
 }
 
-/// The epoch of a term, with the entries that open it.
+/// An epoch record whose barriers are at the indexes `opened`.
 fn epoch(epoch: u64, cut: i64, opened: &[u64]) -> EpochRecord {
     let barriers = opened.iter().map(|&index| (index, epoch)).collect();
     EpochRecord { epoch, cut: Revision(cut), barriers }
@@ -86,7 +86,7 @@ fn read(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Result<Recovery, Reco
     recover(lanes.into_iter().map(|lane| lane.records).collect(), checkpoint)?.whole()
 }
 
-/// The writes that the next epoch installs, its first control state, and P.
+/// Returns the writes that the next epoch applies, its initial control state, and P.
 fn replayed(recovery: &Recovery) -> (String, ControlState, Revision) {
     let stepwise = |bytes_max| {
         let mut merge = recovery.merge(u64::MAX);
@@ -104,14 +104,14 @@ fn replayed(recovery: &Recovery) -> (String, ControlState, Revision) {
             Item::Control(record) => state.apply(record),
         };
         while !merge.step(cut, bytes_max, &mut show) {
-            assert_eq!(merge.cut(), cut, "also while it is installed");
+            assert_eq!(merge.cut(), cut, "P does not change during replay");
         }
         assert_eq!(merge.at(), cut);
         (seen.join(" "), state, cut)
     };
-    let at_once = stepwise(usize::MAX);
-    assert_eq!(stepwise(1), at_once);
-    at_once
+    let in_one_step = stepwise(usize::MAX);
+    assert_eq!(stepwise(1), in_one_step);
+    in_one_step
 }
 
 fn two_lanes() -> Vec<Lane> {
@@ -125,54 +125,54 @@ fn two_lanes() -> Vec<Lane> {
 }
 
 #[test]
-fn lanes_become_one_order_up_to_the_first_gap() {
-    let recovery = read(two_lanes(), &CheckpointState::default()).expect("sound");
+fn lanes_merge_in_order_up_to_the_first_gap() {
+    let recovery = read(two_lanes(), &CheckpointState::default()).expect("valid logs");
     let (seen, _, cut) = replayed(&recovery);
     assert_eq!((cut, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
     assert!(recovery.start.has_void, "8 is above the gap");
 }
 
 #[test]
-fn what_the_checkpoint_holds_is_not_installed_again() {
+fn checkpointed_revisions_are_not_applied_again() {
     let all = ["b@3 x@4 c@5 y@6", "x@4 c@5 y@6", "c@5 y@6", "y@6", ""];
     for (at, expected) in (2..).zip(all) {
         for cuts in [[(0, 0), (0, 0)], [(2, 1), (1, 1)]] {
-            let recovery = read(two_lanes(), &checkpoint(at, &cuts, None)).expect("sound");
+            let recovery = read(two_lanes(), &checkpoint(at, &cuts, None)).expect("valid logs");
             let (seen, _, cut) = replayed(&recovery);
             assert_eq!((cut, seen.as_str()), (Revision(6), expected), "{at}");
         }
     }
     // The missing revision is in the checkpoint.
-    let recovery = read(two_lanes(), &checkpoint(7, &[(4, 1), (2, 1)], None)).expect("sound");
+    let recovery = read(two_lanes(), &checkpoint(7, &[(4, 1), (2, 1)], None)).expect("valid logs");
     let (seen, _, cut) = replayed(&recovery);
     assert_eq!((cut, seen.as_str()), (Revision(8), "z@8"));
 }
 
 #[test]
-fn the_checkpoints_epoch_is_the_first() {
+fn replay_starts_from_the_checkpoints_epoch() {
     let base = checkpoint(6, &[(4, 6), (2, 6)], Some(epoch(7, 6, &[6, 4])));
-    // Revision 8 of epoch 6 was void before the checkpoint was made. Epoch 7 used 8 again.
+    // Revision 8 of epoch 6 was voided before the checkpoint, and epoch 7 reused it.
     let lanes = || {
         let first = Lane { term: 6, ..Lane::from(5) }.entry(&[]).opens(7);
         let second = Lane { term: 6, ..Lane::from(3) }.entry(&[put(8, "void")]).opens(7);
         (first, second.entry(&[put(7, "u"), put(8, "v")]))
     };
     let (first, second) = lanes();
-    let recovery = read(vec![first, second], &base).expect("sound");
+    let recovery = read(vec![first, second], &base).expect("valid logs");
     let (seen, _, cut) = replayed(&recovery);
     assert_eq!((seen.as_str(), cut), ("u@7 v@8", Revision(8)));
-    // The record of the epoch may be in the lane as well, after the cut.
+    // The epoch's record may also be in the lane, after the cut.
     let (first, second) = lanes();
     let first = first.entry(&[recorded(epoch(7, 6, &[6, 4]))]);
-    let recovery = read(vec![first, second], &base).expect("sound");
+    let recovery = read(vec![first, second], &base).expect("valid logs");
     assert_eq!(replayed(&recovery).0, "u@7 v@8");
-    // Without any log, lane 0 still begins with the term of the epoch.
-    let recovery = read(vec![Lane::default(), Lane::default()], &base).expect("sound");
+    // Even without logs, lane 0 starts in the epoch's term.
+    let recovery = read(vec![Lane::default(), Lane::default()], &base).expect("valid logs");
     assert_eq!((recovery.lanes[0].group.term(), replayed(&recovery).2), (7, Revision(6)));
 }
 
 #[test]
-fn control_records_above_the_cut_take_effect_once_more() {
+fn replaying_control_records_after_the_cut_is_idempotent() {
     let lane = Lane::default()
         .entry(&[grant(1, 1)])
         .entry(&[grant(1, 2), control(1, Control::Remaining(vec![(LeaseId(1), 3)]))])
@@ -181,14 +181,14 @@ fn control_records_above_the_cut_take_effect_once_more() {
         .entry(&[grant(2, 3)]);
     let records = lane.records;
     let recover =
-        |checkpoint: &CheckpointState| recover(vec![records.clone()], checkpoint).expect("sound");
+        |checkpoint: &CheckpointState| recover(vec![records.clone()], checkpoint).expect("valid");
     let (_, whole, _) = replayed(&recover(&CheckpointState::default()));
     assert_eq!(whole.compacted, Revision(2));
     assert_eq!(whole.leases.iter().map(|(lease, _)| lease.0).collect::<Vec<_>>(), [1, 3]);
     assert!(
         whole.leases.iter().any(|lease| lease == (LeaseId(1), Logged { ttl_s: 101, left_s: 3 }))
     );
-    // For each cut, and for each number of records above it that the checkpoint already includes.
+    // Try every cut, with every number of later records already in the checkpoint.
     for cut in 0..=5_u64 {
         let mut upto = ControlState::default();
         let base = checkpoint(2, &[(cut, u64::from(cut > 0))], None);
@@ -214,7 +214,7 @@ fn control_records_above_the_cut_take_effect_once_more() {
 }
 
 #[test]
-fn files_that_do_not_belong_together_are_refused() {
+fn mismatched_files_are_rejected() {
     let refused = |lanes, checkpoint: &CheckpointState| match read(lanes, checkpoint) {
         Ok(_) => String::new(),
         Err(error) => error.to_string(),
@@ -233,9 +233,10 @@ fn files_that_do_not_belong_together_are_refused() {
     assert_eq!(refused(lanes, &checkpoint(6, &[(3, 1)], None)), "lane 0: entry 5 follows entry 3");
 }
 
-/// A follower can have entries of an epoch whose record it lacks. They use revisions again that the epoch has voided.
+/// A follower can have an epoch's entries but not its record. Those entries reuse revisions that
+/// the epoch voided.
 #[test]
-fn the_record_of_the_newest_epoch_may_be_missing_in_a_cluster() {
+fn the_latest_epoch_record_may_be_missing_in_a_cluster() {
     let lanes = || {
         let [first, second] = two_lanes().try_into().unwrap_or_else(|_| panic!("two lanes"));
         [first, second.opens(2).entry(&[put(7, "x"), put(8, "x")])]
@@ -260,11 +261,11 @@ fn leased(revision: i64, key: &str, lease: i64) -> Record {
     Record::Write { revision, writes }
 }
 
-/// The content of the shards of both lanes when the next epoch begins with drafts: keys with revision and value,
-/// and the keys of lease 5. `None` if there are no drafts.
+/// Recovers with drafts. Returns both shards' keys with revision and value, and the keys of lease
+/// 5, or `None` if drafting is impossible.
 fn drafted(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Option<(String, Vec<Bytes>)> {
     let records = lanes.into_iter().map(|lane| lane.records).collect();
-    let recovery = recover_drafted(records, checkpoint, None).expect("sound")?;
+    let recovery = recover_drafted(records, checkpoint, None).expect("valid logs")?;
     let map = recovery.start.control.map;
     let (mut seen, mut held) = (Vec::new(), Vec::new());
     for (lane, past) in (0..).map(LaneId).zip(recovery.lanes) {
@@ -284,7 +285,7 @@ fn drafted(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Option<(String, Ve
 }
 
 #[test]
-fn a_draft_is_what_a_replay_installs() {
+fn drafts_match_a_full_replay() {
     let all = ["a@2=2 b@3=3 c@5=5 | x@4=4 y@6=6", "c@5=5 | x@4=4 y@6=6", " | y@6=6"];
     for (at, expected) in [1, 3, 5].into_iter().zip(all) {
         for cuts in [[(0, 0), (0, 0)], [(2, 1), (1, 1)]] {
@@ -296,7 +297,7 @@ fn a_draft_is_what_a_replay_installs() {
 }
 
 #[test]
-fn what_is_taken_back_gives_its_lease_back() {
+fn dropping_a_void_write_restores_the_previous_lease() {
     let second = Lane::default().opens(1).entry(&[leased(2, "x", 5), leased(3, "y", 6)]).entry(&[
         leased(5, "x", 6),
         leased(6, "y", 5),
@@ -308,12 +309,13 @@ fn what_is_taken_back_gives_its_lease_back() {
 }
 
 #[test]
-fn keys_that_several_lanes_wrote_come_together() {
+fn keys_written_by_several_lanes_are_merged() {
     let map = |stamp, version, first: &'static str| {
         let ranges = vec![(Bytes::new(), LaneId(0)), (Bytes::from(first), LaneId(1))];
         control(stamp, Control::Map { version, ranges })
     };
-    // "n" goes to lane 1 and comes back, "x" goes the other way; a transaction of lane 1 writes "a".
+    // "n" moves to lane 1 and back, "x" moves the other way, and a transaction in lane 1 writes
+    // "a".
     let first = Lane::default()
         .opens(1)
         .entry(&[map(1, 1, "x")])
@@ -345,7 +347,8 @@ fn there_are_no_drafts_where_an_epoch_voided_something() {
     assert!(drafted(vec![first(), second()], &sound).is_some());
     let lost = Lane { index: 1, ..second() }.entry(&[put(2, "x")]);
     assert!(drafted(vec![first(), lost], &sound).is_none(), "an entry was overwritten");
-    // Epoch 2 voids revision 4. Then the other lane writes revision 3, or the same lane writes 4 again.
+    // Epoch 2 voids revision 4. Then the other lane writes revision 3, or the same lane writes 4
+    // again.
     let second = || second().entry(&[put(4, "x")]).opens(2);
     let first = first().opens(2).entry(&[recorded(epoch(2, 2, &[2, 4]))]);
     let again = second().entry(&[put(4, "y")]);
@@ -354,16 +357,16 @@ fn there_are_no_drafts_where_an_epoch_voided_something() {
     }
 }
 
-/// The records of a lane after those that [`alone::leave_others`] has made.
+/// Recovers after appending the records from [`alone::leave_others`].
 fn without_others(mut lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Recovery {
     let own = Configuration { version: 9, ..Configuration::single(1) };
     let recover = |lanes: &[Lane]| {
         let records = lanes.iter().map(|lane| lane.records.clone()).collect();
-        recover(records, checkpoint).expect("sound")
+        recover(records, checkpoint).expect("valid logs")
     };
     let records = alone::leave_others(&recover(&lanes), &own).expect("a state without gaps");
     assert!(records.iter().rev().map_while(|(lane, _)| (lane.0 == 0).then_some(())).count() > 0);
-    // After a crash that only some of the records have survived, the same is done again.
+    // The operation can be redone after a crash that kept only some of the records.
     for (lane, record) in records {
         let again = alone::leave_others(&recover(&lanes), &own).expect("as before");
         assert!(!again.is_empty());
@@ -376,13 +379,13 @@ fn without_others(mut lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Recover
 }
 
 #[test]
-fn a_member_without_the_others_keeps_everything_up_to_the_first_gap() {
+fn continuing_alone_keeps_everything_up_to_the_first_gap() {
     let none = CheckpointState::default();
     let recovery = without_others(two_lanes(), &none);
     let (seen, _, cut) = replayed(&recovery);
     assert_eq!((cut, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
 
-    // Epoch 2 began at revision 7, which never arrived here. What it wrote cannot be used.
+    // Epoch 2 resumes above revision 7, which never arrived here, so its writes are unusable.
     let [first, second] = two_lanes().try_into().unwrap_or_else(|_| panic!("two lanes"));
     let first = first.opens(2).entry(&[recorded(epoch(2, 8, &[5, 4]))]).entry(&[put(10, "a")]);
     let second = second.opens(2).entry(&[put(9, "x")]);
@@ -390,7 +393,7 @@ fn a_member_without_the_others_keeps_everything_up_to_the_first_gap() {
     let (seen, _, cut) = replayed(&recovery);
     assert_eq!((cut, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
 
-    // The record of epoch 2 never arrived here. It voids revision 8, which was used again.
+    // The record of epoch 2 never arrived here. It voids revision 8, which was reused.
     let [first, second] = two_lanes().try_into().unwrap_or_else(|_| panic!("two lanes"));
     let second = second.opens(2).entry(&[put(7, "x"), put(8, "x")]);
     let recovery = without_others(vec![first, second], &none);
@@ -398,7 +401,7 @@ fn a_member_without_the_others_keeps_everything_up_to_the_first_gap() {
 }
 
 #[test]
-fn nothing_after_a_missing_revision_is_installed() {
+fn nothing_after_a_missing_revision_is_applied() {
     for revisions in [&[2, 4][..], &[2]] {
         let mut data = Vec::new();
         revisions.iter().for_each(|it| redo::encode(&mut data, &put(*it, "a"), Release::OWN));
