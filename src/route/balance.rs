@@ -1,7 +1,8 @@
-//! Decides which key range moves to which lane next (R10), from samples of the keys in use. Under high load,
-//! ranges move until the lanes have equal work. Under low load, if nearly all requests come from the clients
-//! of one core, the ranges that they use move to this core, which saves messages between cores. There is no
-//! clock here: one report stands for about one second.
+//! Load balancing: picks the next key range to move, based on sampled keys (R10).
+//!
+//! Under high load, ranges move until the lanes have equal work. Under low load, if nearly all
+//! requests arrive on one core, the ranges in use move to that core to save cross-core messages.
+//! There is no clock here: each report covers about one second.
 
 use std::collections::VecDeque;
 
@@ -10,51 +11,52 @@ use bytes::Bytes;
 use super::RangeMap;
 use crate::keys::{CoreId, KeyRange, LaneId};
 
-/// Sampled keys in one report.
+/// Maximum number of sampled keys per report.
 const SAMPLES_MAX: usize = 128;
 
-/// Longer keys are cut off after this many bytes in a sample. That is enough to find their range.
+/// Sampled keys are truncated to this length, which is enough to find their range.
 const SAMPLE_BYTES_MAX: usize = 256;
 
-/// Reports of each lane that are kept: enough to average out noise, few enough to follow a change.
+/// Reports kept per lane: enough to average out noise, few enough to track changes.
 const REPORTS: usize = 8;
 
-/// Operations per second of all lanes together, below which the load is not balanced: one core can
-/// handle many times as many.
+/// Total operations per second below which load is not balanced. One core can handle many times
+/// more.
 const TOTAL_MIN: f64 = 8000.0;
 
-/// Seconds of low load, each with fewer operations than that, before ranges move to the clients' core.
-const CALM: usize = 3;
+/// Seconds below [`TOTAL_MIN`] before ranges move to the clients' core.
+const LOW_LOAD_SECONDS: usize = 3;
 
-/// Operations in each of these seconds, below which such a move is not worth it.
-const CALM_MIN: f64 = 100.0;
+/// Minimum operations in each of those seconds for such a move to pay off.
+const LOW_LOAD_OPERATIONS_MIN: f64 = 100.0;
 
-/// The share of all requests that must come from the clients of one core.
+/// The share of requests that must arrive on one core for ranges to move there.
 const HOME_SHARE: f64 = 0.9;
 
-/// The share of all operations that a range must have to move to that core.
+/// The share of operations that a range needs in order to move to that core.
 const GATHER_SHARE: f64 = 0.02;
 
 /// Reading this many keys of a range costs about as much as one more operation.
 const KEYS_PER_OPERATION: usize = 16;
 
-/// A lane gives ranges away if its load is above the average by this factor.
+/// A lane sheds ranges if its load exceeds the average by this factor.
 const IMBALANCE: f64 = 1.2;
 
-/// How much less load the busier of the two lanes must have after a move, as a share of the average load.
+/// The minimum load reduction for the busier of the two lanes, as a fraction of the average load.
 const GAIN_MIN: f64 = 0.1;
 
-/// The same for a move that adds no range to the map. It can be lower, since there cannot be many such moves.
+/// Like [`GAIN_MIN`], for a move that splits no range. It is lower because few such moves are
+/// possible.
 const WHOLE_GAIN_MIN: f64 = 0.02;
 
-/// A move that adds no range is preferred even if it gains less by this much.
+/// A move that splits no range is preferred even if its gain is lower by this much.
 const WHOLE_BONUS: f64 = 0.05;
 
-/// With this many ranges for each lane, no move may add a range.
+/// Ranges are no longer split once the map has this many per lane.
 const RANGES_PER_LANE_MAX: usize = 32;
 
-/// Samples the keys of one shard's operations. Most operations cost a few instructions. Which ones are
-/// sampled depends only on their sequence.
+/// Samples the keys of one shard's operations, usually at a cost of a few instructions. The choice
+/// of samples is deterministic.
 #[derive(Debug)]
 pub struct Sampler {
     operations: u64,
@@ -72,28 +74,24 @@ impl Default for Sampler {
     }
 }
 
-/// The work of one lane since its previous report.
+/// A lane's load since its previous report.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LaneLoad {
-    /// The lane.
     pub lane: LaneId,
-    /// The number of operations.
     pub operations: u64,
     /// The keys of all operations, or a sample of them.
     pub keys: Vec<Bytes>,
 }
 
-/// A range that should move to another lane. One lane owns all of it.
+/// A range to move. It has a single current owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Move {
-    /// The keys.
     pub range: KeyRange,
-    /// The new owner.
     pub to: LaneId,
 }
 
 impl Sampler {
-    /// Counts an operation on `key`, or on a range that begins there.
+    /// Counts an operation on `key`, or on a range that starts there.
     #[inline]
     pub fn note(&mut self, key: &[u8]) {
         self.operations += 1;
@@ -103,13 +101,13 @@ impl Sampler {
         }
     }
 
-    /// Adds the cost of the keys that the last operation has read.
+    /// Adds the cost of reading `keys` keys.
     #[inline]
     pub fn read(&mut self, keys: usize) {
         self.operations += (keys / KEYS_PER_OPERATION) as u64;
     }
 
-    /// The work since the last call.
+    /// Takes the load since the last call.
     #[must_use]
     pub fn load(&mut self, lane: LaneId) -> LaneLoad {
         let load = LaneLoad {
@@ -132,28 +130,28 @@ impl Sampler {
             self.distance *= 2;
         }
         self.keys.push(Bytes::copy_from_slice(&key[..key.len().min(SAMPLE_BYTES_MAX)]));
-        // The distance between samples varies, so that a load with a regular pattern is sampled evenly. A
-        // linear congruential generator gives the same numbers in every run.
+        // Vary the distance between samples, so that periodic loads are sampled evenly. The linear
+        // congruential generator keeps runs reproducible.
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let spread = u64::from(2 * self.distance - 1);
         self.until_next = 1 + ((self.random >> 33) % spread) as u32;
     }
 }
 
-/// The load of each of the last seconds, the newest first.
+/// The load in each recent second, latest first.
 type Seconds = [f64; REPORTS];
 
-/// Decides which range moves next, on the core that keeps control state.
+/// Decides which range moves next. Runs on the coordinator.
 ///
-/// Each sample counts for the lane that owns its key now. So the samples stay valid after a move, and the
-/// next move can follow at once. The gain of a move is computed for each second: if clients insert ascending
-/// keys, half of the keys looks like half of the load over all seconds, but at each moment all load is on one
-/// side.
+/// Each sample counts toward its key's current owner, so samples stay valid after a move and the
+/// next move can follow immediately. Gain is computed per second: with ascending inserts, half the
+/// keys seem to carry half the load over the whole window, although at any moment all load is on
+/// one side.
 #[derive(Debug)]
 pub struct Balancer {
-    /// Per lane its last reports, the newest first.
+    /// Each lane's recent reports, latest first.
     reports: Vec<VecDeque<LaneLoad>>,
-    /// Per core the number of requests of its clients in the last seconds, the newest first.
+    /// Each core's client requests in recent seconds, latest first.
     asked: Vec<VecDeque<u64>>,
 }
 
@@ -167,26 +165,26 @@ impl Balancer {
         }
     }
 
-    /// Notes how many requests the clients of a core made in the last second.
+    /// Records how many client requests a core received in the last second.
     pub fn asked(&mut self, core: CoreId, requests: u64) {
         let Some(asked) = self.asked.get_mut(usize::from(core.0)) else { return };
-        asked.truncate(CALM - 1);
+        asked.truncate(LOW_LOAD_SECONDS - 1);
         asked.push_front(requests);
     }
 
-    /// Notes the work of a lane in the last second.
+    /// Records a lane's load in the last second.
     pub fn report(&mut self, load: LaneLoad) {
         let Some(reports) = self.reports.get_mut(usize::from(load.lane.0)) else { return };
         reports.truncate(REPORTS - 1);
         reports.push_front(load);
     }
 
-    /// The next move, if one is worth its cost. Call this about once a second while no range moves, and
-    /// immediately after a move has ended.
+    /// Returns the next worthwhile move, if any. Call about once a second while no range is moving,
+    /// and immediately after a move completes.
     #[must_use]
     pub fn decide(&self, map: &RangeMap) -> Option<Move> {
         let (loads, mut samples) = self.attribute(map);
-        if is_calm(&loads)
+        if is_low_load(&loads)
             && let Some(home) = self.home()
         {
             return self.gather(map, &samples, home);
@@ -201,7 +199,7 @@ impl Balancer {
         let average = total / averages.len() as f64;
         let may_cut = map.starts().len() < RANGES_PER_LANE_MAX * averages.len();
         let mut lanes: Vec<usize> = (0..averages.len()).collect();
-        // A stable sort: lanes with equal loads stay in their order.
+        // The sort is stable, so equally loaded lanes keep their order.
         lanes.sort_by(|a, b| averages[*b].total_cmp(&averages[*a]));
         let to = *lanes.last()?;
         let busy = lanes.into_iter().take_while(|lane| averages[*lane] > IMBALANCE * average);
@@ -220,7 +218,7 @@ impl Balancer {
         moves.next()
     }
 
-    /// The core whose clients make nearly all requests, if there is one and it has a lane.
+    /// The core that receives nearly all requests, if there is one and it has a lane.
     fn home(&self) -> Option<CoreId> {
         let asked = |core: &VecDeque<u64>| core.iter().sum::<u64>();
         let total: u64 = self.asked.iter().map(asked).sum();
@@ -229,9 +227,9 @@ impl Balancer {
         (core < self.reports.len()).then_some(CoreId(core as u16))
     }
 
-    /// Moves the busiest range of the other cores to core `home`, if that is worth its cost.
+    /// Picks the busiest range on other cores to move to `home`, if worthwhile.
     fn gather(&self, map: &RangeMap, samples: &[Vec<Sample<'_>>], home: CoreId) -> Option<Move> {
-        let recent = |sample: &&Sample<'_>| sample.second < CALM;
+        let recent = |sample: &&Sample<'_>| sample.second < LOW_LOAD_SECONDS;
         let weight = |sample: &Sample<'_>| sample.weight;
         let total: f64 = samples.iter().flatten().filter(recent).map(weight).sum();
         let mut best: Option<(f64, KeyRange)> = None;
@@ -253,7 +251,7 @@ impl Balancer {
         best.map(|(_, range)| Move { range, to: LaneId(home.0) })
     }
 
-    /// Assigns all samples to the owners of their keys in `map`. Returns per lane its load in each second, and
+    /// Attributes each sample to its key's owner in `map`. Returns each lane's per-second load and
     /// its samples.
     fn attribute(&self, map: &RangeMap) -> (Vec<Seconds>, Vec<Vec<Sample<'_>>>) {
         let mut loads = vec![[0.0; REPORTS]; self.reports.len()];
@@ -275,14 +273,14 @@ impl Balancer {
 }
 
 /// Whether the load was low, but not zero, in each of the last seconds.
-fn is_calm(loads: &[Seconds]) -> bool {
-    (0..CALM).all(|second| {
+fn is_low_load(loads: &[Seconds]) -> bool {
+    (0..LOW_LOAD_SECONDS).all(|second| {
         let total: f64 = loads.iter().map(|load| load[second]).sum();
-        (CALM_MIN..TOTAL_MIN).contains(&total)
+        (LOW_LOAD_OPERATIONS_MIN..TOTAL_MIN).contains(&total)
     })
 }
 
-/// One sampled key: it stands for `weight` operations of that second.
+/// A sampled key, representing `weight` operations in that second.
 #[derive(Clone, Copy)]
 struct Sample<'a> {
     key: &'a Bytes,
@@ -290,7 +288,7 @@ struct Sample<'a> {
     weight: f64,
 }
 
-/// Searches the range that should move from one lane to another.
+/// Searches for the best range to move from one lane to another.
 struct MoveSearch<'a> {
     from: LaneId,
     to: LaneId,
@@ -348,8 +346,8 @@ impl MoveSearch<'_> {
     }
 }
 
-/// How much less load the busier of two lanes has after `moving` went from the first to the second: the
-/// median of all seconds.
+/// The median over all seconds of how much the busier lane's load drops if `moving` shifts from the
+/// first lane to the second.
 fn gain(pair: (&Seconds, &Seconds), moving: &Seconds, seconds: usize) -> f64 {
     let mut gains: Seconds = std::array::from_fn(|second| {
         let (from, to, moving) = (pair.0[second], pair.1[second], moving[second]);

@@ -1,34 +1,33 @@
-//! Latches: key ranges and leases of one shard that are reserved for an operation over several shards (R9).
+//! Latches: a shard's key ranges and leases, reserved for a cross-shard operation (R9).
 //!
-//! An operation over several shards makes its claims one after the other, in ascending key order. They do
-//! not overlap, and the first one contains the leases. A claim waits while another operation holds a claim
-//! that conflicts with it. An operation's *first* claim also waits for earlier claims that conflict with it
-//! and still wait, so that no operation waits for ever. Its later claims do not: an earlier claim may wait
-//! for a latch that this operation holds. An operation can repeat a claim that it holds, which never waits.
+//! An operation makes non-overlapping claims one at a time, in ascending key order, with the leases
+//! in the first. A claim waits while another operation holds a conflicting one. To prevent
+//! starvation, an operation's *first* claim also queues behind earlier conflicting claims that are
+//! still waiting. Later claims do not, since those waiters may be waiting for this very operation.
+//! Claiming a latch that is already held by the same operation never waits.
 //!
-//! There is no deadlock. An operation without latches is waited for only by others without latches that came
-//! later. An operation with latches waits for a key above all keys that it holds. The operation that holds
-//! this key can only wait for a key that is higher still. So keys ascend along every chain of waiting
-//! operations, and no chain is a cycle.
+//! This cannot deadlock. An operation without latches blocks only later operations without latches.
+//! An operation with latches waits for a key above all that it holds, and that key's holder can
+//! only wait for a still higher key. Keys ascend along every wait chain, so there are no cycles.
 //!
-//! Clients decide how many claims wait. So an index finds the claims with the same keys and leases, and a
-//! waiting claim is checked again only when a claim that it waits for is released.
+//! Clients control how many claims wait. So conflicts are found through an index, and a waiting
+//! claim is rechecked only when its blocker is released.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::keys::intervals::Intervals;
 use crate::keys::{CoreId, KeyRange, LeaseId};
 
-/// The operation that makes a claim: its core, and its number there.
+/// Identifies the operation that makes a claim.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClaimId {
-    /// The core that directs the operation.
+    /// The core that runs the operation.
     pub core: CoreId,
-    /// The number of the operation on that core.
+    /// Unique on that core.
     pub number: u64,
 }
 
-/// The keys and leases of one shard that an operation needs for itself.
+/// The keys and leases of one shard that an operation reserves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     /// Key ranges that no other operation may write or claim.
@@ -39,38 +38,39 @@ pub struct Claim {
     pub binds: Vec<LeaseId>,
 }
 
-/// The answer to a claim.
+/// When a claim is granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Granted {
     /// The operation holds the claim.
     Now,
-    /// The claim waits. [`Latches::next_granted`] returns its waiter when it is granted.
+    /// The claim is queued, and [`Latches::next_granted`] will return its waiter.
     Later,
 }
 
-/// The claims of one shard. `W` is stored with a claim that waits, and returned when it is granted.
+/// One shard's claims. A waiter `W` is stored with each queued claim and returned when it is
+/// granted.
 #[derive(Debug)]
 pub struct Latches<W> {
     /// All claims, held and waiting, in order of arrival.
     claims: BTreeMap<u64, ClaimEntry<W>>,
-    /// How many claims there have been.
+    /// The last claim number assigned.
     last: u64,
     /// The claims of each operation.
     operations: BTreeMap<ClaimId, Vec<u64>>,
     index: ClaimIndex,
-    /// Waiting claims to check: the claim that each was waiting for has been released.
+    /// Waiting claims to recheck because their blocker was released.
     unchecked: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
 struct ClaimEntry<W> {
-    /// `None` for a write to this shard alone: it only waits, and holds no latch afterwards.
+    /// `None` for a single-shard write, which only waits and never holds a latch.
     id: Option<ClaimId>,
     claim: Claim,
     kind: ClaimKind,
     /// `None` if the claim is held.
     waiter: Option<W>,
-    /// Claims to check when this one is released.
+    /// Claims to recheck when this one is released.
     blocks: Vec<u64>,
 }
 
@@ -111,7 +111,7 @@ impl<W> Default for Latches<W> {
 }
 
 impl<W> Latches<W> {
-    /// Whether there is no claim, so that every write may run.
+    /// Whether there are no claims, so that any write may run.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.claims.is_empty()
@@ -132,27 +132,27 @@ impl<W> Latches<W> {
         if is_free { Granted::Now } else { Granted::Later }
     }
 
-    /// Whether a write to this shard alone may run now.
+    /// Whether a single-shard write may run now.
     #[must_use]
     pub fn may_pass(&self, claim: &Claim) -> bool {
         self.is_idle() || self.index.blocker(claim, None, ClaimKind::First, u64::MAX).is_none()
     }
 
-    /// Queues a write to this shard alone that may not run now.
+    /// Queues a single-shard write that may not run yet.
     pub fn wait(&mut self, claim: Claim, waiter: W) {
         let (kind, waiter) = (ClaimKind::First, Some(waiter));
         self.add(ClaimEntry { id: None, claim, kind, waiter, blocks: Vec::new() });
     }
 
-    /// Releases all claims of operation `id`, also those that wait.
+    /// Releases all claims of operation `id`, including waiting ones.
     pub fn release(&mut self, id: ClaimId) {
         for number in self.operations.remove(&id).unwrap_or_default() {
             self.remove(number);
         }
     }
 
-    /// Grants the next claim that no longer has to wait, and returns its waiter. Must be called after each
-    /// release until it returns `None`.
+    /// Grants the next unblocked claim and returns its waiter. After each release, call this until
+    /// it returns `None`.
     pub fn next_granted(&mut self) -> Option<(Option<ClaimId>, W)> {
         while let Some(number) = self.unchecked.pop_first() {
             let ClaimEntry { id, claim, kind, .. } = &self.claims[&number];
@@ -194,7 +194,7 @@ impl<W> Latches<W> {
         self.claims.insert(number, entry);
     }
 
-    /// Removes a claim, and marks those that waited for it to be checked.
+    /// Removes a claim, and schedules those it blocked for a recheck.
     fn remove(&mut self, number: u64) {
         let gone = self.claims.remove(&number).expect("a claim is removed once");
         self.index.change(&gone.claim, |claims| claims.remove(number));
@@ -227,7 +227,7 @@ impl ClaimIndex {
         }
     }
 
-    /// A claim that claim `number` of operation `id` must wait for.
+    /// Finds a claim that blocks claim `number` of operation `id`.
     fn blocker(
         &self,
         claim: &Claim,
@@ -265,7 +265,7 @@ impl Claims {
         self.held.remove(&number);
     }
 
-    /// Prefers a waiting claim, and of these the newest one: it will probably be released last.
+    /// Prefers the latest waiting claim, since it will probably be released last.
     fn blocker(&self, id: Option<ClaimId>, kind: ClaimKind, number: u64) -> Option<u64> {
         let earlier = match kind {
             ClaimKind::First => self.waiting.range(..number).next_back(),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_wait_only_for_what_they_meet_and_in_order() {
+    fn claims_wait_only_for_conflicts_and_in_order() {
         let mut latches = Latches::default();
         assert_eq!(latches.claim(id(1), keys(&["a", "b"]), ClaimKind::First, || 1), Granted::Now);
         assert_eq!(latches.claim(id(2), keys(&["b", "c"]), ClaimKind::First, || 2), Granted::Later);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_under_way_does_not_wait_for_those_that_wait_for_it() {
+    fn a_latch_holder_does_not_queue_behind_its_own_waiters() {
         let mut latches = Latches::default();
         latches.claim(id(1), keys(&["a"]), ClaimKind::First, || 1);
         latches.claim(id(2), keys(&["a", "n"]), ClaimKind::First, || 2);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_the_queue_holds_nobody_up() {
+    fn releasing_a_waiting_claim_unblocks_others() {
         let mut latches = Latches::default();
         latches.claim(id(1), keys(&["a"]), ClaimKind::First, || 1);
         latches.claim(id(2), keys(&["a", "b"]), ClaimKind::First, || 2);
@@ -345,7 +345,7 @@ mod tests {
         assert_eq!(latches.next_granted(), Some((Some(id(2)), ())));
     }
 
-    /// Compares every claim with every other.
+    /// A reference model that compares every claim with every other.
     #[derive(Default)]
     struct Model {
         held: Vec<(ClaimId, Claim)>,
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_granted_as_if_every_claim_was_compared_with_every_other() {
+    fn grants_match_a_brute_force_model() {
         let mut random = Random::new(3);
         let mut next = |below| random.below(below);
         let (mut latches, mut model) = (Latches::default(), Model::default());
@@ -436,10 +436,10 @@ mod tests {
         assert!(latches.is_idle() && ranges.is_empty() && revokes.is_empty() && binds.is_empty());
     }
 
-    /// Each operation claims one key that all claim, and one that only a later write needs. To compare each
-    /// claim with all others would take hours.
+    /// Each operation claims one shared key, and one that only a later write needs. Comparing
+    /// claims pairwise would take hours.
     #[test]
-    fn many_that_wait_for_each_other_do_not_hold_up_the_shard() {
+    fn a_long_wait_queue_does_not_stall_the_shard() {
         const COUNT: u64 = 20_000;
         let mut latches = Latches::default();
         for number in 0..COUNT {

@@ -1,5 +1,5 @@
-//! Which shard owns a key, which requests must wait for a latch, and which range should move to another
-//! shard. Only decisions: the requests and the data are in `engine`.
+//! Routing decisions: which shard owns a key, which requests must wait for a latch, and which range
+//! should move. `engine` carries them out.
 
 pub mod balance;
 pub mod latch;

@@ -1,18 +1,18 @@
 //! The range map: sorted boundaries, each the first key of a range and the lane that owns it.
 //!
-//! Every core has a copy, which control records of lane 0 change (R10). A copy may be out of date, so
-//! the shard checks each request again and refuses keys that it does not own.
+//! Every core has a copy, updated by lane 0's control records (R10). A copy may be stale, so each
+//! shard rechecks requests and rejects keys that it does not own.
 
 use bytes::Bytes;
 
 use crate::keys::{KeyRange, LaneId};
 
-/// Which lane owns which keys. There is always an owner for every key.
+/// Maps every key to the lane that owns it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RangeMap {
     version: u64,
-    /// The first key of each range, ascending, and its lane. The first key of all is empty. Two adjacent
-    /// ranges have different lanes.
+    /// Each range's first key and lane, ascending. The first range starts at the empty key, and
+    /// adjacent ranges have different lanes.
     starts: Vec<(Bytes, LaneId)>,
 }
 
@@ -23,10 +23,7 @@ impl Default for RangeMap {
 }
 
 impl RangeMap {
-    /// The map of a control record.
-    ///
-    /// # Panics
-    /// If `starts` does not begin with the empty key or does not ascend.
+    /// Builds the map from a control record. Panics unless `starts` ascends from the empty key.
     #[must_use]
     pub fn new(version: u64, starts: Vec<(Bytes, LaneId)>) -> RangeMap {
         assert!(starts.first().is_some_and(|(start, _)| start.is_empty()), "no owner for all keys");
@@ -34,7 +31,7 @@ impl RangeMap {
         RangeMap { version, starts }
     }
 
-    /// Grows by one with each change.
+    /// Increases by one with each change.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
@@ -63,7 +60,8 @@ impl RangeMap {
         }
     }
 
-    /// Splits `range` at the boundaries of the map. Returns the pieces in key order, each with its owner.
+    /// Splits `range` at the map's boundaries. Returns the subranges in key order, each with its
+    /// owner.
     #[must_use]
     pub fn pieces(&self, range: &KeyRange) -> Vec<(KeyRange, LaneId)> {
         if range.is_empty() {
@@ -74,15 +72,15 @@ impl RangeMap {
             .collect()
     }
 
-    /// The first of the [pieces](RangeMap::pieces) of `range`, which may be empty. O(log ranges).
+    /// The first [subrange](RangeMap::pieces) of `range`, which may be empty. O(log ranges).
     #[must_use]
     pub fn first_piece(&self, range: &KeyRange) -> KeyRange {
         let slot = self.slot(self.slot_of(&range.start));
         slot.intersect(range).unwrap_or_else(|| range.clone())
     }
 
-    /// The lane that owns all of `range`, if there is one. The owner of an empty range is the lane that owns
-    /// `range.start`.
+    /// The lane that owns all of `range`, if there is one. The owner of an empty range is the lane
+    /// that owns `range.start`.
     #[must_use]
     pub fn sole_owner(&self, range: &KeyRange) -> Option<LaneId> {
         let slot = self.slot_of(&range.start);
@@ -90,13 +88,11 @@ impl RangeMap {
         whole.then(|| self.starts[slot].1)
     }
 
-    /// Whether `lane` owns all of `range`.
     #[must_use]
     pub fn owns(&self, lane: LaneId, range: &KeyRange) -> bool {
         self.sole_owner(range) == Some(lane)
     }
 
-    /// The ranges of one lane.
     pub fn of_lane(&self, lane: LaneId) -> impl Iterator<Item = KeyRange> + '_ {
         let owned = move |at: &usize| self.starts[*at].1 == lane;
         (0..self.starts.len()).filter(owned).map(|at| self.slot(at))

@@ -1,4 +1,4 @@
-//! The epoll executor: a tokio runtime with one thread.
+//! The epoll executor: a single-threaded tokio runtime.
 
 use std::fs;
 use std::future::Future;
@@ -19,14 +19,14 @@ use tokio::runtime::{Builder, LocalOptions};
 use tokio::task;
 use tokio::time::{Instant, Sleep};
 
-/// Threads that read files, for each executor. Only backups read files.
+/// File-reading threads per executor. Only backups read files.
 const READERS_MAX: usize = 2;
 
-/// The main task is exempt from tokio's cooperative budget: with it, tokio sometimes returns `Pending` for a future
-/// that is ready, but [`Timer::set`] polls only once.
+/// Exempts the main task from tokio's cooperative budget, under which a ready future can return
+/// `Pending`. [`Timer::set`] polls only once and would miss that.
 pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Output> {
     if let Some(cpu) = cpu {
-        stay_on(cpu)?;
+        pin_to_cpu(cpu)?;
     }
     let runtime = Builder::new_current_thread()
         .enable_io()
@@ -36,14 +36,14 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Outpu
     Ok(runtime.block_on(task::unconstrained(main)))
 }
 
-fn stay_on(cpu: usize) -> io::Result<()> {
+fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     // SAFETY: all zeros is an empty set, and the number is checked against its size.
     let set = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(cpu, &mut set);
         set
     };
-    // SAFETY: the kernel reads the set, which outlives the call; 0 is this thread.
+    // SAFETY: the kernel only reads the set, which outlives the call. PID 0 is this thread.
     match unsafe { libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -51,12 +51,12 @@ fn stay_on(cpu: usize) -> io::Result<()> {
 }
 
 pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
-    // The task continues without its handle.
+    // Dropping the handle detaches the task.
     drop(task::spawn_local(task));
 }
 
-/// Yields: a task that yields runs again only after the runtime has polled its sockets. The shortest timer would take
-/// a millisecond.
+/// A yielding task resumes only after the runtime has polled its sockets. The shortest timer would
+/// take a millisecond.
 pub(super) async fn pause() {
     task::yield_now().await;
 }
@@ -117,13 +117,12 @@ impl AsRawFd for Stream {
     }
 }
 
-/// The counter is never read, which saves a system call for each event: edge-triggered epoll reports each addition, and
-/// the counter overflows only after 2⁶⁴ of them.
+/// The counter is never read, which saves a system call per event. Edge-triggered epoll reports
+/// every increment, and the counter overflows only after 2⁶⁴ of them.
 pub(super) struct EventFd(AsyncFd<OwnedFd>);
 
 impl EventFd {
-    /// # Panics
-    /// If epoll refuses the descriptor.
+    /// Panics if epoll rejects the descriptor.
     pub(super) fn new(fd: OwnedFd) -> EventFd {
         // SAFETY: the descriptor is open, and no other code closes it.
         let watched = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };

@@ -1,5 +1,5 @@
-//! The io_uring executor: glommio. This file has the workarounds for its defects and limits. One more is in
-//! `node::watchdog`, which wakes executors that sleep although tasks can run.
+//! The io_uring executor, glommio, with workarounds for its bugs and limits. One more workaround is
+//! `node::watchdog`, which wakes executors that sleep despite runnable tasks.
 
 use std::future::Future;
 use std::io;
@@ -16,30 +16,31 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use glommio::io::BufferedFile;
 use glommio::{GlommioError, LocalExecutorBuilder, Placement};
 
-/// The smallest limit on locked memory (RLIMIT_MEMLOCK) with which glommio creates an executor. It is enough for any
-/// number of cores: buffers that cannot be registered are used without registration.
+/// The smallest RLIMIT_MEMLOCK under which glommio creates an executor. It suffices for any number
+/// of cores, because buffers that cannot be registered are used unregistered.
 pub const MEMLOCK_BYTES: u64 = 512 << 10;
 
-/// If the preempt timer fires at the wrong moment, the executor goes to sleep although tasks can run
-/// (glommio/glommio#53). With a timer of an hour that is very rare, and the watchdog covers the rest.
+/// If the preempt timer fires at the wrong moment, the executor sleeps despite runnable tasks
+/// (glommio/glommio#53). A one-hour timer makes that very rare, and the watchdog covers the rest.
 const PREEMPT_TIMER: Duration = Duration::from_secs(3600);
 
-/// Registered buffers of an executor: the minimum, because the log has its own buffers and sockets use none. The
-/// default would lock 30 MiB.
+/// Registered buffer memory per executor. This is the minimum, because the log has its own buffers
+/// and sockets use none. The default would lock 30 MiB.
 const IO_MEMORY_BYTES: usize = 1 << 20;
 
-/// With such a long preempt timer the executor polls its rings only when no task can run. A task that sleeps for this
-/// time lets that happen; a plain yield does not.
+/// With such a long preempt timer, the executor polls its rings only when no task is runnable.
+/// Sleeping for this long allows that, whereas a plain yield does not.
 const PAUSE: Duration = Duration::from_micros(1);
 
 /// Size of an eventfd's counter.
 const COUNTER_BYTES: usize = 8;
 
-/// Registers for expedited memory barriers, which executors use when they go to sleep. Must be called before the
-/// process starts threads: then it takes no time. Later it would delay the first sleep.
+/// Registers for the expedited memory barriers that executors use before sleeping. Call this before
+/// spawning threads, when it is instant. Later it would delay the first sleep.
 pub fn prepare() {
     const REGISTER_PRIVATE_EXPEDITED: libc::c_int = 1 << 4;
-    // SAFETY: the call takes numbers only. An old kernel may refuse it; glommio works without it.
+    // SAFETY: the call takes only integers. An old kernel may reject it, but glommio works without
+    // it.
     unsafe { libc::syscall(libc::SYS_membarrier, REGISTER_PRIVATE_EXPEDITED, 0, 0) };
 }
 
@@ -53,8 +54,8 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, spin: Duration, main: F) -> io:
     Ok(executor.run(main))
 }
 
-/// Not by `spawn_local`, which runs the new task at once, inside the call: then each response would be sent by a
-/// separate system call.
+/// Avoids `spawn_local`, which runs the task immediately, so that each response would need its own
+/// system call.
 pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
     let queue = glommio::executor().current_task_queue();
     let task = glommio::spawn_local_into(task, queue);
@@ -76,11 +77,12 @@ impl Timer {
         Timer(glommio::timer::Timer::new(Duration::ZERO))
     }
 
-    /// The timer is polled only once. With each poll glommio registers another timer, which stays until it has fired,
-    /// slows down each look at the rings, and wakes the task.
+    /// Polls the timer only once. Every poll makes glommio register another timer, which stays
+    /// until it fires, slows down ring polling, and wakes the task.
     pub(super) fn set(&mut self, wait: Duration, cx: &mut Context<'_>) {
         self.0.reset(wait);
-        // If the thread was preempted for that long, the timer has expired and is not registered.
+        // If the thread was preempted for longer than `wait`, the timer has already expired and is
+        // not registered.
         if Pin::new(&mut self.0).poll(cx).is_ready() {
             cx.waker().wake_by_ref();
         }
@@ -122,8 +124,8 @@ impl AsRawFd for Stream {
     }
 }
 
-/// Reads an eventfd through the executor's ring, so an event costs neither an extra system call nor a thread. One read
-/// is always pending.
+/// Reads an eventfd through the executor's ring, so an event costs neither an extra system call nor
+/// a thread. One read is always pending.
 pub(super) struct EventFd {
     file: Rc<BufferedFile>,
     read: Option<Pin<Box<dyn Future<Output = bool>>>>,
@@ -136,8 +138,7 @@ impl EventFd {
         EventFd { file: Rc::new(file), read: None }
     }
 
-    /// # Panics
-    /// If the read fails. That needs an invalid descriptor or a wrong size.
+    /// Panics if the read fails, which requires an invalid descriptor or size.
     pub(super) fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut readable = false;
         loop {
@@ -180,7 +181,6 @@ impl AsRawFd for File {
     }
 }
 
-/// Converts an error of glommio.
 fn system(error: &GlommioError<()>) -> io::Error {
     match error {
         GlommioError::IoError(source) => io::Error::new(source.kind(), source.to_string()),

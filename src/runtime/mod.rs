@@ -1,8 +1,8 @@
-//! The executor of a core: single-threaded, with timers, sockets and files.
+//! A core's single-threaded executor, with timers, sockets and files.
 //!
-//! There are two executors behind one interface. [`Driver::Uring`] uses io_uring and is the default. [`Driver::Epoll`]
-//! is for machines that refuse io_uring: containers by their seccomp profile, hardened hosts by
-//! `kernel.io_uring_disabled`. The functions of this module act on the executor of the calling task.
+//! Two executors share one interface. [`Driver::Uring`] uses io_uring and is the default.
+//! [`Driver::Epoll`] is for machines where io_uring is forbidden, by a container's seccomp profile
+//! or by `kernel.io_uring_disabled`. The functions here use the calling task's executor.
 //!
 //! Tasks stay on their core. A `Waker` may be used from any thread.
 
@@ -28,9 +28,8 @@ pub use glommio::{MEMLOCK_BYTES, prepare};
 /// How an executor waits for sockets, timers and files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Driver {
-    /// With io_uring.
     Uring,
-    /// With epoll. Files are read by threads.
+    /// Files are read on helper threads.
     Epoll,
 }
 
@@ -43,13 +42,10 @@ fn current() -> Driver {
     DRIVER.get().expect("must be called by a task of an executor")
 }
 
-/// Runs `main` on a new executor on this thread, and returns when `main` has completed. All other tasks are dropped
-/// then. With `cpu`, the thread is pinned to that CPU.
+/// Runs `main` to completion on a new executor on this thread, then drops all other tasks. Pins the
+/// thread to `cpu`, if given. Fails if the operating system denies either.
 ///
-/// An idle executor polls for work for the time `spin` before it sleeps. [`Driver::Epoll`] ignores `spin`.
-///
-/// # Errors
-/// The operating system refuses the executor or the CPU.
+/// An idle executor busy-polls for `spin` before it sleeps. [`Driver::Epoll`] ignores `spin`.
 pub fn run<F: Future>(
     driver: Driver,
     cpu: Option<usize>,
@@ -63,8 +59,8 @@ pub fn run<F: Future>(
     }
 }
 
-/// Starts a task. It runs after the tasks that are ready already, never inside this call, so that responses that are
-/// ready together are sent by one system call.
+/// Spawns a task. It runs after the tasks that are already runnable, never inside this call, so
+/// that responses that become ready together go out in one system call.
 pub fn spawn(task: impl Future<Output = ()> + 'static) {
     match current() {
         Driver::Uring => glommio::spawn(task),
@@ -72,8 +68,8 @@ pub fn spawn(task: impl Future<Output = ()> + 'static) {
     }
 }
 
-/// Lets the executor poll its sockets, timers and files, and then continues. A task that never runs out of work must
-/// call this regularly, because an executor may poll only when no task can run.
+/// Yields so that the executor polls its sockets, timers and files. A task that is always busy must
+/// call this regularly, because an executor may poll only when no task is runnable.
 pub async fn pause() {
     match current() {
         Driver::Uring => glommio::pause().await,
@@ -81,7 +77,7 @@ pub async fn pause() {
     }
 }
 
-/// Completes after `duration`, up to some milliseconds late.
+/// Completes after `duration`, possibly a few milliseconds late.
 pub async fn sleep(duration: Duration) {
     match current() {
         Driver::Uring => glommio::sleep(duration).await,
@@ -89,7 +85,7 @@ pub async fn sleep(duration: Duration) {
     }
 }
 
-/// A timer that wakes a task once, and can be set again at any time.
+/// A one-shot timer that can be reset at any time.
 pub struct Timer(TimerOf);
 
 enum TimerOf {
@@ -107,7 +103,7 @@ impl Timer {
         })
     }
 
-    /// Wakes the task of `cx` after `wait`, at least a millisecond. Replaces the time of an earlier call.
+    /// Wakes `cx` after `wait`, and no sooner than a millisecond. Replaces any earlier deadline.
     pub fn set(&mut self, wait: Duration, cx: &mut Context<'_>) {
         match &mut self.0 {
             TimerOf::Uring(timer) => timer.set(wait, cx),
@@ -125,10 +121,7 @@ enum StreamOf {
 }
 
 impl Stream {
-    /// Takes a connected socket.
-    ///
-    /// # Errors
-    /// The operating system cannot watch more sockets.
+    /// Registers a connected socket with the executor.
     pub fn new(stream: TcpStream) -> io::Result<Stream> {
         Ok(Stream(match current() {
             Driver::Uring => StreamOf::Uring(glommio::Stream::new(stream)),
@@ -156,7 +149,7 @@ impl Stream {
         }
     }
 
-    /// Closes the sending side.
+    /// Shuts down the sending side.
     pub fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.0 {
             StreamOf::Uring(stream) => stream.poll_close(cx),
@@ -174,7 +167,7 @@ impl AsRawFd for Stream {
     }
 }
 
-/// An eventfd whose events wake a task. Several events before a poll count as one.
+/// An eventfd that wakes a task. Events between polls are coalesced.
 pub struct EventFd(EventFdOf);
 
 enum EventFdOf {
@@ -183,12 +176,10 @@ enum EventFdOf {
 }
 
 impl EventFd {
-    /// Watches a duplicate of `fd`, which must be blocking. Nothing else may read it.
-    ///
-    /// # Panics
-    /// If the process has no descriptor left.
+    /// Watches a duplicate of `fd`, which must be blocking and have no other reader. Panics if the
+    /// process is out of file descriptors.
     pub fn new(fd: RawFd) -> EventFd {
-        // SAFETY: the call takes no memory, and a bad descriptor is an error.
+        // SAFETY: the call takes no pointers, and a bad descriptor only yields an error.
         let own = unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 0) };
         assert!(own >= 0, "duplicate an eventfd: {}", io::Error::last_os_error());
         // SAFETY: the descriptor is new, so nothing else closes it.
@@ -199,7 +190,8 @@ impl EventFd {
         })
     }
 
-    /// Ready if there was an event since the last time it was ready. Otherwise the next event wakes the task.
+    /// Ready if there was an event since the last time it was ready. Otherwise the next event wakes
+    /// the task.
     pub fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.0 {
             EventFdOf::Uring(event) => event.poll_event(cx),
@@ -218,9 +210,6 @@ enum FileOf {
 
 impl File {
     /// Opens a file for reading.
-    ///
-    /// # Errors
-    /// Those of the operating system.
     pub async fn open(path: &Path) -> io::Result<File> {
         Ok(File(match current() {
             Driver::Uring => FileOf::Uring(glommio::File::open(path).await?),
@@ -228,10 +217,7 @@ impl File {
         }))
     }
 
-    /// Reads `len` bytes at `offset`.
-    ///
-    /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short; those of the operating system.
+    /// Reads exactly `len` bytes at `offset`, or fails with [`io::ErrorKind::UnexpectedEof`].
     pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<BytesMut> {
         match &self.0 {
             FileOf::Uring(file) => file.read_at(offset, len).await,

@@ -1,4 +1,5 @@
-//! Tests that both executors must pass, and helpers for tests of other modules that need an executor.
+//! Tests that both executors must pass, and helpers for tests of other modules that need an
+//! executor.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -13,7 +14,8 @@ use std::time::Instant;
 use super::*;
 use crate::node::limits;
 
-/// The driver for tests of other modules: `CORED_TEST_IO` (`uring` or `threads`), or io_uring if this machine allows it.
+/// The driver for other modules' tests: `CORED_TEST_IO` (`uring` or `threads`) if set, otherwise
+/// io_uring where available.
 pub(crate) fn driver() -> Driver {
     match std::env::var("CORED_TEST_IO").as_deref() {
         Ok("uring") => Driver::Uring,
@@ -28,7 +30,7 @@ fn drivers() -> Vec<Driver> {
     uring.into_iter().chain([Driver::Epoll]).collect()
 }
 
-/// Starts a task, and returns a future of its result.
+/// Spawns a task and returns a future for its result.
 pub(crate) fn task<T: 'static>(
     future: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> {
@@ -47,7 +49,7 @@ pub(crate) fn task<T: 'static>(
     })
 }
 
-/// Runs a test on an executor of each driver.
+/// Runs a test with each available driver.
 fn on_each<F: Future<Output = ()>>(test: impl Fn() -> F) {
     for driver in drivers() {
         println!("{driver:?}");
@@ -63,7 +65,7 @@ fn sockets() -> (TcpStream, Stream) {
 }
 
 #[test]
-fn a_task_runs_after_those_that_can_run_already() {
+fn a_spawned_task_runs_after_already_runnable_ones() {
     on_each(|| async {
         let order = Rc::new(RefCell::new(Vec::new()));
         let note = |name: &'static str| {
@@ -79,7 +81,7 @@ fn a_task_runs_after_those_that_can_run_already() {
 }
 
 #[test]
-fn who_pauses_lets_the_others_hear_of_their_sockets() {
+fn pausing_lets_the_executor_poll_sockets() {
     on_each(|| async {
         let (mut client, mut stream) = sockets();
         let heard = Rc::new(Cell::new(false));
@@ -102,7 +104,7 @@ fn who_pauses_lets_the_others_hear_of_their_sockets() {
 }
 
 #[test]
-fn a_timer_goes_off_once_and_when_it_was_set_last() {
+fn a_timer_fires_once_at_its_latest_deadline() {
     on_each(|| async {
         let mut timer = Timer::new();
         let (began, mut polls) = (Instant::now(), 0);
@@ -138,7 +140,7 @@ fn a_timer_that_expires_while_it_is_set_wakes_the_task() {
 }
 
 #[test]
-fn a_socket_carries_bytes_both_ways_and_ends() {
+fn a_socket_carries_bytes_both_ways_and_closes() {
     on_each(|| async {
         let (mut client, mut stream) = sockets();
         let sent = vec![7; 3 << 20];
@@ -169,9 +171,9 @@ fn a_socket_carries_bytes_both_ways_and_ends() {
 }
 
 #[test]
-fn each_event_of_another_thread_is_heard() {
+fn every_event_from_another_thread_is_delivered() {
     on_each(|| async {
-        // SAFETY: the call takes no memory.
+        // SAFETY: the call takes no pointers.
         let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         // SAFETY: the descriptor is new, so nothing else closes it.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
@@ -185,19 +187,19 @@ fn each_event_of_another_thread_is_heard() {
                 // SAFETY: the kernel reads the eight bytes of `one`.
                 let written = unsafe { libc::write(fd.as_raw_fd(), (&raw const one).cast(), 8) };
                 assert_eq!(written, 8);
-                heard.recv().expect("the test goes on");
+                heard.recv().expect("the test is running");
             }
         });
         for _ in 0..1000 {
             poll_fn(|cx| events.poll_event(cx)).await;
-            hear.send(()).expect("the thread goes on");
+            hear.send(()).expect("the thread is running");
         }
         thread.join().expect("a thread");
     });
 }
 
 #[test]
-fn a_waker_reaches_an_executor_that_sleeps() {
+fn a_waker_wakes_a_sleeping_executor() {
     on_each(|| async {
         for _ in 0..100 {
             let (mut thread, woken) = (None, Arc::<AtomicBool>::default());
@@ -227,7 +229,7 @@ fn a_file_is_read_in_parts_and_not_beyond_its_end() {
         file.as_file().write_all(b"0123456789").expect("written");
         let opened = File::open(file.path()).await.expect("opened");
         assert_eq!(&opened.read_at(3, 4).await.expect("read")[..], b"3456");
-        let beyond = opened.read_at(8, 4).await.expect_err("it ends before");
+        let beyond = opened.read_at(8, 4).await.expect_err("past the end");
         assert_eq!(beyond.kind(), io::ErrorKind::UnexpectedEof);
         let missing = File::open(Path::new("/nowhere")).await.err().expect("nothing is there");
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
@@ -235,7 +237,7 @@ fn a_file_is_read_in_parts_and_not_beyond_its_end() {
 }
 
 #[test]
-fn tasks_end_with_their_executor_whatever_they_wait_for() {
+fn pending_tasks_are_dropped_with_their_executor() {
     on_each(|| async {
         let (client, mut stream) = sockets();
         let mut events = EventFd::new(client.as_raw_fd());

@@ -1,5 +1,5 @@
-//! Evaluates a write request against the newest versions. The results are changed keys, a redo record, and
-//! an answer. A request that is refused changes nothing.
+//! Evaluates a write request against the latest versions, producing changed keys, a redo record and
+//! a reply. A rejected request changes nothing.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -14,31 +14,27 @@ use crate::request::{Reply, Request};
 use crate::txn::reads::Budget;
 use crate::txn::{self, Footprint, REPEATED_KEYS_MAX, Refusal, State};
 
-/// What the evaluation of a request needs besides the keys of the shard.
+/// What evaluation needs besides the shard's keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
-    /// All leases.
     pub leases: &'a lease::Table,
     /// The revision of the last compaction.
     pub compacted: Revision,
-    /// The newest revision that a client can know: the watermark, or the highest revision that is installed here.
+    /// The latest revision a client can know of: the watermark, or the highest revision applied
+    /// here.
     pub current: Revision,
 }
 
-/// The result of a request.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The answer.
     pub reply: Reply,
-    /// The revision of the request, if it wrote something.
+    /// The request's revision, if it wrote anything.
     pub revision: Option<Revision>,
 }
 
 impl Shard {
-    /// Writes one key. `take` returns the revision; the redo record is appended to `batch`.
-    ///
-    /// # Errors
-    /// [`Refusal`]. Then nothing has changed and no revision was taken.
+    /// Writes one key. Calls `take` to allocate the revision, and appends the redo record to
+    /// `batch`. On error, nothing has changed and no revision was taken.
     pub fn put(
         &mut self,
         put: &pb::PutRequest,
@@ -71,7 +67,8 @@ impl Shard {
         Ok(Outcome { reply: Reply::Put(reply), revision: Some(at) })
     }
 
-    /// Whether the deletions of a request, on all its branches, can exceed one chunk. Reads at most that many keys.
+    /// Whether a request's deletions, across all branches, can exceed one chunk. Reads at most one
+    /// chunk of keys.
     #[must_use]
     pub fn deletes_much(&self, request: &Request) -> bool {
         let mut budget = Budget::default();
@@ -88,10 +85,7 @@ impl Shard {
         }
     }
 
-    /// Runs a transaction whose keys all belong to this shard.
-    ///
-    /// # Errors
-    /// As [`Shard::put`].
+    /// Runs a transaction whose keys all belong to this shard. Otherwise like [`Shard::put`].
     pub fn txn(
         &mut self,
         request: &pb::TxnRequest,
@@ -130,8 +124,8 @@ impl Shard {
         Ok(Outcome { reply: Reply::Txn(executed.response), revision: Some(at) })
     }
 
-    /// Counts the reads of a transaction that was executed, so that ranges which are mostly read in transactions move
-    /// to other shards, too.
+    /// Samples an executed transaction's reads, so that ranges read mostly in transactions are
+    /// balanced too.
     fn note_reads(&mut self, request: &pb::TxnRequest, succeeded: bool) {
         let ops = if succeeded { &request.success } else { &request.failure };
         for op in ops {
@@ -151,23 +145,23 @@ fn any_delete(txn: &pb::TxnRequest, test: &mut dyn FnMut(&pb::DeleteRangeRequest
 }
 
 /// A key that a transaction changed.
-struct Changed {
+struct ChangedKey {
     key: Bytes,
-    put: Option<ChangedTo>,
+    put: Option<NewVersion>,
 }
 
-struct ChangedTo {
+struct NewVersion {
     value: Bytes,
     create: Revision,
     version: i64,
     lease: LeaseId,
 }
 
-/// The newest state of one shard, for a transaction to read and change.
+/// A shard's latest state, as a transaction reads and changes it.
 struct ShardState<'a, 'c> {
     shard: &'a mut Shard,
     context: Context<'c>,
-    changed: Vec<Changed>,
+    changed: Vec<ChangedKey>,
 }
 
 impl<'a, 'c> ShardState<'a, 'c> {
@@ -210,14 +204,14 @@ impl State for ShardState<'_, '_> {
         let sub = self.changed.len() as u32;
         let (create, version) = self.shard.store.put((at, sub), key, value, lease);
         let value = Bytes::copy_from_slice(value);
-        let put = Some(ChangedTo { value, create, version, lease });
-        self.changed.push(Changed { key: Bytes::copy_from_slice(key), put });
+        let put = Some(NewVersion { value, create, version, lease });
+        self.changed.push(ChangedKey { key: Bytes::copy_from_slice(key), put });
     }
 
     fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
         let (store, first) = (&mut self.shard.store, self.changed.len());
         store.scan(range, None, &mut |row| {
-            self.changed.push(Changed { key: Bytes::copy_from_slice(row.key), put: None });
+            self.changed.push(ChangedKey { key: Bytes::copy_from_slice(row.key), put: None });
             true
         });
         for (sub, deleted) in self.changed.iter().enumerate().skip(first) {

@@ -1,5 +1,5 @@
-//! Installs changes: adds the versions, attaches the keys to their leases, and creates the events. This is
-//! the same for changes that this shard has evaluated, that another shard has logged, and that are replayed.
+//! Applies changes: adds versions, attaches keys to leases and creates events. The same code
+//! handles changes evaluated here, logged by another shard, or replayed.
 
 use crate::keys::{CoreId, KeyRange, LeaseId, Revision};
 use crate::mvcc::{Position, VersionRef};
@@ -11,7 +11,7 @@ use super::Shard;
 /// Events for the cores whose clients watch the keys, in the order of the changes.
 #[derive(Debug, Default)]
 pub struct Outgoing {
-    /// Each event with a core and its watchers.
+    /// Each event with its destination core and the matching watchers there.
     pub events: Vec<(CoreId, Matched)>,
     matching: Vec<(WatcherId, bool)>,
 }
@@ -28,8 +28,8 @@ impl Outgoing {
 }
 
 impl Shard {
-    /// Applies changes of revision `at` that this shard has not evaluated, each with its sub-revision. `part` is their
-    /// place in a large revision.
+    /// Applies changes of revision `at` that were evaluated elsewhere, each with its sub-revision.
+    /// `part` is their position in a large revision.
     pub fn install(
         &mut self,
         at: Revision,
@@ -48,7 +48,7 @@ impl Shard {
         }
     }
 
-    /// Installs one change of a record that was read from a batch.
+    /// Applies one change decoded from a batch.
     pub fn install_seen(
         &mut self,
         at: Position,
@@ -60,8 +60,8 @@ impl Shard {
         self.changed(at, key, change.lease(), outgoing);
     }
 
-    /// Applies one change of a large revision. It creates no event: all of them would be in memory together, and be sent in
-    /// one turn. [`Shard::end_large`] must follow the last change.
+    /// Applies one change of a large revision. Creates no event, because all of them would be held
+    /// in memory and sent in one turn. Call [`Shard::end_large`] after the last change.
     pub fn apply_large(&mut self, at: Position, key: &[u8], change: SeenChange<'_>) {
         self.store.install(at, key, change);
         self.attached.bind(key, change.lease());
@@ -73,7 +73,8 @@ impl Shard {
         }
     }
 
-    /// The large revision `at` is applied: tells the watchers that it may concern to read it from the history.
+    /// Finishes the large revision `at`, and tells potentially affected watchers to read it from
+    /// the history.
     pub fn end_large(&mut self, at: Revision, outgoing: &mut Outgoing) {
         let Some((start, highest)) = self.large_keys.take() else { return };
         outgoing.matching.clear();
@@ -82,7 +83,7 @@ impl Shard {
         outgoing.push(&Event::placeholder(at));
     }
 
-    /// Removes all changes above `at`, as if they had never been installed.
+    /// Rolls back all changes above `at`.
     pub fn drop_above(&mut self, at: Revision) {
         self.large_keys = None;
         let mut keys = Vec::new();
@@ -100,7 +101,7 @@ impl Shard {
         }
     }
 
-    /// Must follow every change of a key: attaches it to its lease and creates the event.
+    /// Attaches a key to its lease and creates its event. Must be called after every change.
     pub(super) fn changed(
         &mut self,
         at: Position,
@@ -123,14 +124,14 @@ impl Shard {
         }
         let wants_previous = matching.iter().any(|(_, previous)| *previous);
         let bad_reads = self.store.bad_reads();
-        // Not the newest version of the key: a transaction can write a key and then delete it.
-        let version = self.store.version_at(key, at).expect("just installed");
+        // Do not use the key's latest version: a transaction can write a key and then delete it.
+        let version = self.store.version_at(key, at).expect("just applied");
         let mut event = self.event(version, wants_previous);
         event.lacks_previous = wants_previous && self.store.bad_reads() != bad_reads;
         outgoing.push(&event);
     }
 
-    /// The event of a version, with the previous version if `previous` is set.
+    /// Builds a version's event, including the previous version if `previous` is set.
     pub(super) fn event(&self, version: VersionRef<'_>, previous: bool) -> Event {
         let (key, at) = (version.key, version.position());
         let before = if previous { self.store.before(key, at) } else { None };

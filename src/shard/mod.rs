@@ -1,7 +1,8 @@
-//! One shard: the keys of one lane on this member, with their leases and watchers. It evaluates requests
-//! against the newest versions (`evaluate`), installs redo records (`install`) and answers reads
-//! (`reads`). The [engine](crate::engine) calls it, and takes care of revisions, commits and operations
-//! over several shards.
+//! A shard: one lane's keys on this member, with their leases and watchers.
+//!
+//! It evaluates requests against the latest versions (`evaluate`), applies redo records (`install`)
+//! and serves reads (`reads`). The [engine](crate::engine) drives it, and handles revisions,
+//! commits and cross-shard operations.
 
 mod evaluate;
 mod install;
@@ -20,7 +21,7 @@ use crate::mvcc::{Piece, Replaced, Store};
 use crate::route::balance::Sampler;
 use crate::watch::{Registry, WatcherPiece};
 
-/// Keys with a lease in one piece of a range that moves.
+/// Maximum number of leased keys in one chunk of a range move.
 const LEASES_MAX: usize = 1024;
 
 /// The keys of one lane, with their leases and watchers.
@@ -30,29 +31,28 @@ pub struct Shard {
     attached: lease::AttachedKeys,
     registry: Registry,
     sampler: Sampler,
-    /// While a large revision is applied: the lowest and the highest key that it has changed here.
+    /// The lowest and highest key changed so far by the large revision being applied.
     large_keys: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-/// A part of a range that moves to another shard. Its size is bounded.
+/// A bounded chunk of a range that is moving to another shard.
 #[derive(Debug)]
 pub struct Moving {
-    /// Keys with all their versions that are in memory.
+    /// Keys with all their in-memory versions.
     pub piece: Piece,
-    /// Keys and their leases, also of keys whose versions are in the checkpoint.
+    /// Keys and their leases, including keys whose versions are in the checkpoint.
     pub leases: Vec<lease::Binding>,
-    /// Watchers of the range; only in its first part.
+    /// The range's watchers, in the first chunk only.
     pub watchers: Vec<WatcherPiece>,
 }
 
 impl Shard {
-    /// The highest revision installed here.
+    /// The highest revision applied here.
     #[must_use]
     pub fn highest(&self) -> Revision {
         self.store.highest()
     }
 
-    /// The keys with their versions.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.store
@@ -63,24 +63,23 @@ impl Shard {
         self.store.compact(at);
     }
 
-    /// Removes some garbage below `upto`. Returns whether there is more.
+    /// Collects some garbage below `upto`. Returns whether more remains.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         self.store.collect(upto, budget)
     }
 
-    /// The keys of this shard that are attached to leases.
     #[must_use]
     pub fn attached(&self) -> &lease::AttachedKeys {
         &self.attached
     }
 
-    /// The keys of a lease in this shard, in order.
+    /// This shard's keys attached to `lease`, in order.
     #[must_use]
     pub fn keys_of(&self, lease: LeaseId) -> Vec<bytes::Bytes> {
         self.attached.keys(lease).map(bytes::Bytes::copy_from_slice).collect()
     }
 
-    /// Whether a key of `range` is attached to one of `leases`, or with `None` to any lease.
+    /// Whether a key in `range` is attached to one of `leases`, or to any lease if `None`.
     #[must_use]
     pub fn holds(&self, leases: Option<&[LeaseId]>, range: &KeyRange) -> bool {
         match leases {
@@ -89,8 +88,8 @@ impl Shard {
         }
     }
 
-    /// The keys of a lease at revision `at`. `attached` has only the newest lease of each key, so keys that have
-    /// changed since `at` are read from the history. So `at` should not be far below the newest revision.
+    /// The keys attached to `lease` as of revision `at`. Keys changed since then are looked up in
+    /// the history, so `at` should be recent.
     #[must_use]
     pub fn keys_of_at(&self, lease: LeaseId, at: Revision) -> Vec<bytes::Bytes> {
         let mut changed = Vec::new();
@@ -108,18 +107,17 @@ impl Shard {
         keys
     }
 
-    /// The watchers of this shard.
     pub fn registry(&mut self) -> &mut Registry {
         &mut self.registry
     }
 
-    /// Samples of the keys that are used.
     pub fn sampler(&mut self) -> &mut Sampler {
         &mut self.sampler
     }
 
-    /// Removes a part of a range, and all its watchers, to move them to another shard. Returns whether this was
-    /// the last part. Versions in the checkpoint need not move: the new owner reads them there.
+    /// Removes a chunk of `range` and all its watchers, to move them to another shard. Also returns
+    /// whether this was the last chunk. Checkpointed versions do not move, since the new owner
+    /// reads them in place.
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> (Moving, bool) {
         let piece = self.store.export(range, max_bytes);
         let (leases, all) = self.attached.take(range, LEASES_MAX);
@@ -128,7 +126,7 @@ impl Shard {
         (Moving { piece, leases, watchers }, last)
     }
 
-    /// Adds a part that another shard has exported.
+    /// Adds a chunk exported by another shard.
     pub fn import(&mut self, moving: Moving) {
         for (key, lease) in &moving.leases {
             self.attached.bind(key, *lease);
@@ -137,23 +135,25 @@ impl Shard {
         self.registry.import(moving.watchers);
     }
 
-    /// Starts with a checkpoint. The keys in `owned` belong to this shard; their leases are read from the
-    /// checkpoint.
+    /// Initializes an empty shard from a checkpoint, and loads the leases of the keys in `owned`.
     ///
     /// # Errors
-    /// [`Corrupt`] for the first damaged block with a lease: then not all keys of the leases are known.
+    /// [`Corrupt`] for the first corrupt block with leased keys, in which case some leased keys are
+    /// unknown.
     ///
     /// # Panics
-    /// If anything was installed before.
+    /// If anything was applied before.
     pub fn set_base(&mut self, base: Arc<Base>, owned: Vec<KeyRange>) -> Result<(), Corrupt> {
         self.store.own(owned);
         self.store.set_base(base);
         self.store.leased(&mut |key, lease| self.attached.bind(key, lease))
     }
 
-    /// Starts with the keys in `owned` of a checkpoint, if there is one. Returns whether all keys of the leases
-    /// are known, which is false if a block is damaged. Then no lease may end until a restart can read all
-    /// blocks, since some of its keys would not be deleted. This remains so if an operator ends the alarm.
+    /// Initializes the shard with the ranges `owned` and an optional checkpoint. Returns whether
+    /// all leased keys are known, which is false if a block is corrupt.
+    ///
+    /// In that case, revoking a lease could leave some of its keys behind. So none may be revoked
+    /// until a restart can read all blocks, even if an operator clears the alarm.
     pub fn begin(&mut self, owned: Vec<KeyRange>, base: Option<&Arc<Base>>) -> bool {
         match base {
             Some(base) => self.set_base(Arc::clone(base), owned).is_ok(),
@@ -164,8 +164,8 @@ impl Shard {
         }
     }
 
-    /// As [`Shard::begin`], with a store that contains the checkpoint and newer versions. `binds` says whether any
-    /// of these newer versions has a lease.
+    /// Like [`Shard::begin`], with a store that holds the checkpoint plus newer versions. `binds`
+    /// tells whether any of those has a lease.
     pub fn begin_with(&mut self, store: Store, owned: Vec<KeyRange>, binds: bool) -> bool {
         self.store = store;
         self.store.own(owned);
@@ -180,7 +180,7 @@ impl Shard {
         known
     }
 
-    /// Sets the key ranges that this shard owns, by the newest range map.
+    /// Sets the key ranges that this shard owns under the latest range map.
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.store.own(ranges);
     }
@@ -190,7 +190,7 @@ impl Shard {
         self.store.freeze(at);
     }
 
-    /// Replaces the frozen layer and the old checkpoint by the new one; see [`Store::swap`].
+    /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, base: Arc<Base>) -> Replaced {
         self.store.swap(base)
     }

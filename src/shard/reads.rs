@@ -1,5 +1,5 @@
-//! Reads of one shard at one revision: ranges, history, and the rows for a transaction over several shards.
-//! Rows of a range are encoded directly into the answer.
+//! Reads from one shard at one revision: ranges, history, and rows for cross-shard transactions.
+//! Range rows are encoded directly into the response.
 
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
@@ -16,61 +16,58 @@ use crate::txn::reads::TxnReads;
 use crate::txn::{self, RowOrder};
 use crate::watch::Event;
 
-/// About how many bytes of rows a slice returns.
+/// Approximate size of the rows in one slice.
 pub const SLICE_BYTES: usize = 256 << 10;
 
-/// A slice copies a larger row only if [`Slice::allows_large_rows`].
+/// A slice copies a larger row only if [`Slice::allows_large_rows`] is set.
 const LARGE_ROW_BYTES: usize = 4 << 20;
 
-/// A read of the history skips at most this many versions of other keys.
+/// A history read skips at most this many versions of keys outside its range.
 const SKIPPED_MAX: usize = 1 << 16;
 
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
 
-/// The part of one shard in the answer to a range.
+/// One shard's share of a range response.
 #[derive(Debug, Default)]
 pub struct Rows {
-    /// Encoded `kvs` fields, in key order or in the order of the request.
+    /// Encoded `kvs` fields, in key order or the requested order.
     pub kvs: BytesMut,
     /// The number of rows in `kvs`.
     pub rows: usize,
-    /// The number of keys in the range, without limit and filters.
+    /// The number of keys in the range, ignoring limit and filters.
     pub count: i64,
     /// Whether there are more rows than the limit allows.
     pub more: bool,
 }
 
-/// A range is too long to be read in one step.
+/// The range is too large to read in one step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooLong {
-    /// The number of keys in the range; `None` if all of them must be read to know it.
+    /// The number of keys in the range, or `None` if counting would require reading them all.
     pub count: Option<i64>,
 }
 
-/// Whether a shard applies the limit and the order of a range request.
+/// Whether a shard applies a range request's limit and sort order itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
-    /// The shard has all keys of the range, so it does.
+    /// It does, because it owns the whole range.
     Whole,
-    /// The answer is joined from several shards, and sorted and limited after that.
+    /// It does not, because results from several shards are merged first.
     Part,
 }
 
 /// The history of a range in one shard.
 #[derive(Debug)]
 pub struct HistoryReply {
-    /// Events in the order of their positions.
+    /// Events in position order.
     pub events: Vec<Event>,
-    /// `events` are complete before this position.
+    /// `events` is complete up to, but excluding, this position.
     pub next: Position,
 }
 
 impl Shard {
-    /// Reads `keys`, all of which belong to this shard, at revision `at` for `request`.
-    ///
-    /// # Errors
-    /// [`TooLong`] if that is more than `limits` allow.
+    /// Reads `keys`, which this shard must own, at revision `at`. Fails if that exceeds `limits`.
     pub fn range(
         &mut self,
         request: &pb::RangeRequest,
@@ -122,18 +119,19 @@ impl Shard {
             version.put_field(KVS_TAG, len, &mut rows.kvs);
             rows.rows += 1;
             if rows.rows == 1 {
-                // Assume that the other rows are as long. A buffer that grows step by step copies its content.
+                // Reserve assuming the other rows are the same size, to avoid repeated
+                // reallocation.
                 let more = rows.kvs.len().saturating_mul(wanted - 1);
                 rows.kvs.reserve((more + more / 16).min(limits.bytes));
             }
             rows.rows < wanted
         };
-        // There may be deleted keys between the others, which were not collected yet.
+        // Allow for deleted keys that have not been garbage-collected yet.
         let next = match wanted {
             0 => None,
             _ => self.store.scan_some(keys, at, 2 * limits.keys, &mut add),
         };
-        // If a block is damaged, there are fewer rows than `wanted`. The caller checks that.
+        // A corrupt block yields fewer rows than `wanted`. The caller checks for that.
         fits && (rows.rows == wanted || next.is_none())
     }
 
@@ -169,7 +167,7 @@ impl Shard {
         true
     }
 
-    /// Reads the next part of a long range. All keys of `slice` belong to this shard.
+    /// Reads the next slice of a large range. This shard must own all its keys.
     pub fn slice(&mut self, slice: &Slice) -> Sliced {
         self.sampler.note(&slice.keys.start);
         let mut sliced = match &slice.output {
@@ -239,8 +237,8 @@ impl Shard {
         Sliced { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
     }
 
-    /// The events of a range from position `from` through revision `through`: about `max_bytes` at most. Stops within a
-    /// revision only if that is large.
+    /// Returns about `max_bytes` of the events in `range`, from position `from` through revision
+    /// `through`. Splits a revision only if it is large.
     #[must_use]
     pub fn history(
         &self,
@@ -268,8 +266,8 @@ impl Shard {
         HistoryReply { events, next: next.unwrap_or((through.next(), 0)) }
     }
 
-    /// Reads what a transaction over several shards needs of the keys in `owned`: the ranges of this shard that are
-    /// latched for it.
+    /// Reads what a cross-shard transaction needs from `owned`, the ranges it has latched on this
+    /// shard.
     pub fn read_for_txn(&self, reads: &mut TxnReads, owned: &[KeyRange], context: Context<'_>) {
         let TxnReads { footprint, state, .. } = &mut *reads;
         state.compacted = state.compacted.max(context.compacted);
@@ -281,15 +279,15 @@ impl Shard {
     }
 }
 
-/// The length of a `kvs` field whose message has `len` bytes.
+/// The encoded size of a `kvs` field whose message is `len` bytes.
 fn field_bytes(len: usize) -> u64 {
     (1 + encoded_len_varint(len as u64) + len) as u64
 }
 
-/// Encodes `kvs` fields one after the other.
+/// Appends `kvs` as `RangeResponse.kvs` fields.
 pub fn encode_kvs(kvs: &[cored_proto::mvccpb::KeyValue], out: &mut BytesMut) {
     for kv in kvs {
         out.put_u8(KVS_TAG);
-        kv.encode_length_delimited(out).expect("a growing buffer takes everything");
+        kv.encode_length_delimited(out).expect("the buffer grows as needed");
     }
 }

@@ -25,29 +25,30 @@ fn txn(shard: &mut Shard, ops: [Op; 2]) {
     let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision::FIRST };
     let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
     let outcome = shard.txn(&txn, context, &mut || Revision(2), &mut batch, &mut outgoing);
-    assert_eq!(outcome.expect("taken as etcd takes it").revision, Some(Revision(2)));
+    assert_eq!(outcome.expect("etcd accepts this too").revision, Some(Revision(2)));
 }
 
 fn put_leased() -> Op {
     Op::RequestPut(pb::PutRequest { key: "x".into(), lease: 1, ..Default::default() })
 }
 
-/// A range_end of `\0` means "all keys from here". The check for duplicate writes ignores it, as in etcd.
+/// A range_end of `\0` means "all keys from here". The check for duplicate writes ignores it, as in
+/// etcd.
 fn delete_from_x() -> Op {
     let (key, range_end) = ("x".into(), Bytes::from_static(b"\0"));
     Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, ..Default::default() })
 }
 
 #[test]
-fn a_key_that_its_own_transaction_deletes_hangs_on_no_lease() {
+fn a_key_put_then_deleted_in_one_transaction_has_no_lease() {
     let mut shard = Shard::default();
     txn(&mut shard, [put_leased(), delete_from_x()]);
     assert_eq!(shard.store().newest(b"x").map(|version| version.modified), None);
-    assert!(shard.keys_of(LeaseId(1)).is_empty(), "the end of the lease would delete the next x");
+    assert!(shard.keys_of(LeaseId(1)).is_empty(), "a revocation would delete the next x");
 }
 
 #[test]
-fn a_key_that_its_own_transaction_deletes_and_binds_again_goes_with_its_lease() {
+fn a_key_deleted_then_put_in_one_transaction_keeps_its_lease() {
     let mut shard = Shard::default();
     put(&mut shard, 1, "x", 1, 1);
     txn(&mut shard, [delete_from_x(), put_leased()]);
@@ -55,9 +56,10 @@ fn a_key_that_its_own_transaction_deletes_and_binds_again_goes_with_its_lease() 
     assert_eq!(shard.keys_of(LeaseId(1)), ["x"]);
 }
 
-/// 3,000 ranges over 100,000 keys would stop a core for minutes. Nested transactions allow so many in a request.
+/// 3,000 ranges over 100,000 keys would stall a core for minutes, and nesting allows that many in
+/// one request.
 #[test]
-fn a_transaction_cannot_read_the_same_keys_again_and_again() {
+fn repeated_reads_in_a_transaction_are_limited() {
     let mut shard = Shard::default();
     for at in 2..1002 {
         put(&mut shard, at, &format!("key {at}"), 1, 0);
@@ -74,7 +76,7 @@ fn a_transaction_cannot_read_the_same_keys_again_and_again() {
     let nested = |txn| pb::RequestOp { request: Some(Op::RequestTxn(txn)) };
     let made: [&dyn Fn(usize) -> pb::TxnRequest; 3] = [
         &|count| txn(vec![nested(txn(vec![read(0); count]))]),
-        // At this revision no key existed, but they take as much time as the others.
+        // No key existed at this revision, but the scan takes just as long.
         &|count| txn(vec![read(1); count]),
         &|count| pb::TxnRequest { compare: vec![compare.clone(); count], ..txn(Vec::new()) },
     ];
@@ -172,17 +174,17 @@ fn checkpoint() -> Arc<Base> {
     let files: BTreeMap<u64, Mapped> = [(1, Arc::new(file.bytes) as Mapped)].into();
     let base = Arc::new(Base::open(Revision(7), blocks, files).expect("what was just built"));
     shard.swap(base.clone());
-    assert_eq!(shard.keys_of(LeaseId(9)), ["b", "d", "f"], "a checkpoint changes no binding");
+    assert_eq!(shard.keys_of(LeaseId(9)), ["b", "d", "f"], "a checkpoint keeps leases attached");
     base
 }
 
 #[test]
-fn a_lease_holds_keys_that_only_the_base_has() {
+fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
     let base = checkpoint();
     let mut low = Shard::default();
     let mut high = Shard::default();
-    low.set_base(base.clone(), vec![to_letter("c")]).expect("whole");
-    high.set_base(base, vec![from_letter("c")]).expect("whole");
+    low.set_base(base.clone(), vec![to_letter("c")]).expect("not corrupt");
+    high.set_base(base, vec![from_letter("c")]).expect("not corrupt");
     assert_eq!(low.keys_of(LeaseId(9)), ["b"], "each shard has its own");
     assert_eq!(high.keys_of(LeaseId(9)), ["d", "f"]);
 
@@ -202,11 +204,11 @@ fn a_lease_holds_keys_that_only_the_base_has() {
 }
 
 #[test]
-fn a_binding_moves_also_when_its_key_needs_not() {
+fn a_range_move_transfers_the_leases_of_checkpointed_keys() {
     let base = checkpoint();
     let (mut from, mut to) = (Shard::default(), Shard::default());
-    from.set_base(base.clone(), vec![KeyRange::all()]).expect("whole");
-    to.set_base(base, Vec::new()).expect("whole");
+    from.set_base(base.clone(), vec![KeyRange::all()]).expect("not corrupt");
+    to.set_base(base, Vec::new()).expect("not corrupt");
     put(&mut from, 8, "e", 2, 9);
     let (moving, last) = from.export(&from_letter("d"), 1 << 20);
     assert!(last);

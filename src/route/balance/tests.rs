@@ -1,4 +1,4 @@
-//! Simulated loads: what all lanes do in a second, what they report, what moves.
+//! Balancer tests with simulated load, one second at a time.
 
 use super::*;
 use crate::sim::Random;
@@ -27,7 +27,7 @@ impl Node {
         }
     }
 
-    /// One second of `operations` on the keys that `next` gives; then at most two moves.
+    /// Runs one second of `operations` on keys from `next`, then makes up to two moves.
     fn second(&mut self, operations: u64, next: &mut dyn FnMut() -> Vec<u8>) {
         for _ in 0..operations {
             let key = next();
@@ -41,7 +41,7 @@ impl Node {
         }
         for _ in 0..2 {
             if let Some(Move { range, to }) = self.balancer.decide(&self.map) {
-                let from = self.map.sole_owner(&range).expect("one lane owns what moves");
+                let from = self.map.sole_owner(&range).expect("a moved range has one owner");
                 assert_ne!(from, to);
                 self.map = self.map.moved(&range, to);
                 self.moves += 1;
@@ -78,7 +78,7 @@ fn a_load_under_one_prefix_keeps_all_lanes_busy_within_ten_seconds() {
 }
 
 #[test]
-fn skewed_keys_are_spread_as_far_as_keys_can_be() {
+fn a_skewed_load_is_spread_as_evenly_as_possible() {
     let mut random = Random::new(2);
     // Zipf-like: the weight of rank r falls with 1/r, ranks scattered over the keys.
     let mut zipf = move || {
@@ -109,7 +109,7 @@ fn a_cycle_through_few_keys_is_spread() {
 }
 
 #[test]
-fn ascending_inserts_do_not_move_things_for_nothing() {
+fn ascending_inserts_cause_few_moves() {
     let mut at = 0;
     let mut node = Node::new(4);
     for _ in 0..120 {
@@ -149,7 +149,7 @@ fn an_idle_store_never_moves() {
 }
 
 #[test]
-fn what_the_clients_of_one_core_use_gathers_there_when_there_is_little_to_do() {
+fn under_low_load_ranges_move_to_the_clients_core() {
     let mut node = Node::new(2);
     let mut random = Random::new(5);
     for _ in 0..12 {
@@ -160,7 +160,7 @@ fn what_the_clients_of_one_core_use_gathers_there_when_there_is_little_to_do() {
         operations[1] as f64 / operations.iter().sum::<u64>() as f64
     };
     assert!((0.3..0.7).contains(&share(&node)), "{:?}", node.operations);
-    // Clients of both cores: nothing moves.
+    // Clients on both cores: nothing moves.
     let moves = node.moves;
     for _ in 0..12 {
         node.balancer.asked(CoreId(0), 1000);
@@ -168,7 +168,7 @@ fn what_the_clients_of_one_core_use_gathers_there_when_there_is_little_to_do() {
         node.second(1500, &mut || key(random.below(1000)));
     }
     assert_eq!(node.moves, moves);
-    // Clients of one core only: the ranges move there, and then no more moves follow.
+    // Clients on one core only: the ranges move there, then stay.
     for home in [1, 0] {
         for _ in 0..12 {
             node.balancer.asked(CoreId(home), 1500);
@@ -183,7 +183,7 @@ fn what_the_clients_of_one_core_use_gathers_there_when_there_is_little_to_do() {
             node.balancer.asked(CoreId(1 - home), 3);
             node.second(1500, &mut || key(random.below(1000)));
         }
-        assert_eq!(node.moves, moves, "it came to rest");
+        assert_eq!(node.moves, moves, "no further moves");
     }
     // Under high load the ranges spread again, whichever core has the clients.
     for _ in 0..12 {
@@ -195,7 +195,7 @@ fn what_the_clients_of_one_core_use_gathers_there_when_there_is_little_to_do() {
 }
 
 #[test]
-fn a_load_that_moves_elsewhere_is_followed() {
+fn a_shifting_load_is_rebalanced() {
     let mut random = Random::new(5);
     let mut node = Node::new(4);
     (0..15).for_each(|_| node.second(20_000, &mut || key(random.below(1000))));
@@ -205,7 +205,7 @@ fn a_load_that_moves_elsewhere_is_followed() {
 }
 
 #[test]
-fn a_map_of_many_ranges_is_not_cut_further() {
+fn a_map_of_many_ranges_is_not_split_further() {
     let mut random = Random::new(6);
     let mut node = Node::new(2);
     for n in 0..2 * RANGES_PER_LANE_MAX as u64 {
@@ -220,10 +220,10 @@ fn a_map_of_many_ranges_is_not_cut_further() {
 }
 
 #[test]
-fn a_sample_is_even_bounded_and_repeatable() {
+fn sampling_is_even_bounded_and_deterministic() {
     let run = || {
         let mut sampler = Sampler::default();
-        // 64 keys in turn: a sampler of every 64th operation would see one of them.
+        // 64 keys round-robin: sampling every 64th operation would see only one of them.
         (0..1_000_000_u64).for_each(|n| sampler.note(&key(n % 64)));
         sampler.load(LaneId(0))
     };
@@ -237,5 +237,5 @@ fn a_sample_is_even_bounded_and_repeatable() {
     let mut sampler = Sampler::default();
     sampler.note(&[b'k'; 100_000]);
     assert_eq!(sampler.load(LaneId(0)).keys[0].len(), SAMPLE_BYTES_MAX);
-    assert_eq!(sampler.load(LaneId(0)), LaneLoad::default(), "each load tells what is new");
+    assert_eq!(sampler.load(LaneId(0)), LaneLoad::default(), "a report resets the sampler");
 }
