@@ -1,18 +1,18 @@
-//! Lets a member copy the newest checkpoint of another one (R14). The member that needs it makes a
-//! separate connection for this, and first sends what it needs. The other one
-//! makes a newer checkpoint if necessary. The checkpoint is sent in the format of a backup.
+//! Checkpoint transfer between members (R14). The requester opens a dedicated connection and states
+//! what it needs. The other member takes a new checkpoint if necessary, and sends it in the backup
+//! format.
 //!
 //! ```text
 //! offset  size  field, little-endian
-//!      0     8  at       the revision of the own checkpoint
+//!      0     8  at       revision of the requester's checkpoint
 //!      8     2  lanes    n, the number of lanes
-//!     10     1  why      1: a new member, to which only the leader may send; 2: it lacks entries; otherwise 0
+//!     10     1  why      1: new member (only the leader may send); 2: missing entries; else 0
 //!     11   8×n  cuts     per lane, the index of an entry that the checkpoint must contain
-//!      .     4  crc32c   over all bytes before
+//!      .     4  crc32c   over all preceding bytes
 //! ```
 //!
-//! The answer begins with one byte: 1 if the checkpoint follows, 0 if it was not ready within some
-//! seconds, or if this member does not lead.
+//! The response starts with one byte: 1 if the checkpoint follows, 0 if none was ready within a few
+//! seconds or the member is not the leader.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
@@ -29,20 +29,19 @@ use crate::keys::Revision;
 use crate::redo::Configuration;
 use crate::release::Release;
 
-/// The value of `core` in the hellos of such a connection.
+/// The hello's `core` value that identifies a checkpoint connection.
 pub(super) const CHECKPOINT: u16 = u16::MAX;
 
-/// Time limit for each read and each write.
+/// Timeout for each read and write.
 const SILENCE: Duration = Duration::from_secs(20);
 
-/// Provides the newest checkpoint of this member.
+/// Serves this member's latest checkpoint.
 pub trait CheckpointSource: Debug + Send + Sync {
-    /// Writes a 1 and a checkpoint that has what `needs` says to `to`, and returns true. Members of `release` can read
-    /// it. If there is none, waits some seconds for it. Writes nothing and returns false if that was too short, or
-    /// if `must_lead` is set and this member does not lead.
+    /// Writes the byte 1 to `to`, then a checkpoint that satisfies `needs` and is readable by
+    /// `release`, and returns true. Waits a few seconds if there is no such checkpoint yet.
     ///
-    /// # Errors
-    /// The checkpoint cannot be read, or the connection has failed.
+    /// Writes nothing and returns false on timeout, or if `must_lead` is set and this member is not
+    /// the leader.
     fn send(
         &self,
         needs: &Needs,
@@ -63,13 +62,12 @@ impl CheckpointSource for () {
 #[derive(Debug)]
 pub struct Checkpoints {
     own: Hello,
-    /// The members when this one started.
+    /// The membership at startup.
     list: Configuration,
     tls: Arc<Tls>,
 }
 
 impl Checkpoints {
-    /// For a member of a cluster with `lanes` lanes. `tls` is used for `https://` URLs.
     #[must_use]
     pub fn new(members: &Members, lanes: u16, tls: Arc<Tls>) -> Checkpoints {
         // These connections do not need the session.
@@ -77,12 +75,9 @@ impl Checkpoints {
         Checkpoints { own, list: members.configuration.clone(), tls }
     }
 
-    /// Asks `member`, which listens at `urls`, for its newest checkpoint. Returns a connection from
-    /// which the checkpoint can be read, or `None` if the member has made none yet that has
-    /// what `needs` says, or if `must_lead` is set and it does not lead.
-    ///
-    /// # Errors
-    /// The member cannot be reached, or is not another member of this cluster.
+    /// Requests the latest checkpoint of `member` at `urls`, and returns a reader for it. Returns
+    /// `None` if no checkpoint satisfies `needs` yet, or if `must_lead` is set and `member` is not
+    /// the leader. Fails if it is unreachable or not a member of this cluster.
     pub fn ask(
         &self,
         member: u64,
@@ -96,7 +91,7 @@ impl Checkpoints {
         theirs.verdict().map_err(io::Error::other)?;
         theirs.check_marks(&self.list).map_err(io::Error::other)?;
         connection.allow_silence(SILENCE)?;
-        // A member without a checkpoint names only some lanes, but the other side expects all.
+        // A member without a checkpoint lists only some lanes, but the other side expects all.
         let mut needs = needs.clone();
         needs.cuts.resize(usize::from(own.lanes), 0);
         connection.write_all(&encode(&needs, must_lead))?;
@@ -106,7 +101,7 @@ impl Checkpoints {
     }
 }
 
-/// Answers the request of another member, whose hello is `theirs`.
+/// Serves a checkpoint request from the member whose hello is `theirs`.
 pub(super) fn answer(
     mut connection: Connection,
     theirs: &Hello,
@@ -134,15 +129,15 @@ fn encode(needs: &Needs, must_lead: bool) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Option<(Needs, bool)> {
-    let (said, crc) = bytes.split_last_chunk::<4>()?;
-    let (at, said_lanes) = said.split_first_chunk::<8>()?;
-    let (lanes, flag_and_cuts) = said_lanes.split_first_chunk::<2>()?;
+    let (payload, crc) = bytes.split_last_chunk::<4>()?;
+    let (at, after_revision) = payload.split_first_chunk::<8>()?;
+    let (lanes, flag_and_cuts) = after_revision.split_first_chunk::<2>()?;
     let (why, cuts) = flag_and_cuts.split_first()?;
     let (cuts, rest) = cuts.as_chunks::<8>();
-    let is_sound = crc32c::crc32c(said) == u32::from_le_bytes(*crc)
+    let is_valid = crc32c::crc32c(payload) == u32::from_le_bytes(*crc)
         && rest.is_empty()
         && cuts.len() == usize::from(u16::from_le_bytes(*lanes));
-    is_sound.then(|| {
+    is_valid.then(|| {
         let cuts = cuts.iter().map(|index| u64::from_le_bytes(*index)).collect();
         (Needs { at: Revision(i64::from_le_bytes(*at)), cuts, lacks_entries: *why == 2 }, *why == 1)
     })
@@ -153,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_member_has_arrives_as_it_was_said_or_not_at_all() {
+    fn a_request_round_trips_and_corruption_is_detected() {
         let needs = Needs { at: Revision(7), cuts: vec![3, u64::MAX, 0], lacks_entries: false };
         let lacking = needs.clone().with(crate::keys::LaneId(0), 4);
         for needs in [needs.clone(), lacking] {

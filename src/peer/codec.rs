@@ -1,17 +1,17 @@
-//! Encodes and decodes the messages between members. It knows neither frames nor sockets.
+//! Encoding and decoding of peer messages, independent of framing and sockets.
 //!
-//! [`fields`](crate::redo::fields) says how numbers, strings and structs are written. Tags are never used again, and the
-//! fields of a variant never change: members of two releases understand each other.
+//! See [`fields`](crate::redo::fields) for how integers, strings and structs are encoded. To keep
+//! releases compatible, tags are never reused and a variant's fields never change.
 //!
 //! ```text
 //! message   tag (1), then its fields
-//! raft      tag, lane, kind (1), mask, the numbers that the mask names, context, entries
-//! members   the list as a redo record
-//! answer    0, revision, reply; or the number of an error
+//! raft      tag, lane, kind (1), mask, the integers selected by the mask, context, entries
+//! members   the membership as a redo record
+//! response  0, revision, reply; or an error code
 //! ```
 //!
-//! The encoding of a Raft message has neither sender nor receiver: both are known from the
-//! connection. Passwords are only sent as hashes.
+//! Raft messages omit sender and recipient, which the connection implies. Passwords are only ever
+//! sent as hashes.
 
 mod raft;
 
@@ -44,12 +44,12 @@ variants! { PeerMessage {
     12 Disk { is_full },
 } }
 
-/// A frontier, and the same with one more number, which has no meaning.
+/// The tags of a frontier, and of a variant with a dummy field for testing upgrades.
 #[cfg(feature = "next-release")]
 const FRONTIERS: [u8; 2] = [4, 13];
 
-// Each member reads slices of a range for its own clients, at a revision that is pinned only there. `PeerHash` is sent as
-// `HashKv`.
+// `Slice` is never forwarded: each member reads slices for its own clients, at a locally pinned
+// revision. `PeerHash` is sent as `HashKv`.
 variants! { Request {
     1 Range(range),
     2 Put(put),
@@ -113,7 +113,7 @@ variants! { Reply {
     never LongRange Slice,
 } }
 
-// An error is never 0, with which other answers begin.
+// Tag 0 is reserved for successful responses.
 variants! { Error {
     5 LeaseExists,
     6 NoSpace,
@@ -220,8 +220,7 @@ impl Field for Result<Answer, Error> {
     }
 }
 
-/// Appends a message that members of `release` must be able to read. Skips a Raft message that is not meant for other
-/// members.
+/// Appends a message in a format that `release` can read. Local Raft messages are skipped.
 pub(super) fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if let PeerMessage::Raft(_, message) = message
         && !raft::is_sent(message)
@@ -246,11 +245,8 @@ pub(super) fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release)
     }
 }
 
-/// Decodes the messages of a frame, which member `from` has sent to member `to`, and calls `visit`
-/// for each.
-///
-/// # Errors
-/// That of the first message that is malformed, or that `visit` refuses.
+/// Decodes a frame sent by member `from` to member `to`, and calls `visit` for each message. Stops
+/// at the first message that is malformed or that `visit` rejects.
 pub(super) fn decode<E: From<Malformed>>(
     frame: &[u8],
     from: u64,
@@ -283,7 +279,7 @@ fn decode_one(reader: &mut Reader<'_>) -> Result<PeerMessage, Malformed> {
     PeerMessage::get(reader)
 }
 
-/// Whether the request could be that of a client. The engine relies on that.
+/// Whether the request would pass the API's validation, which the engine relies on.
 fn is_valid(request: &Request) -> bool {
     match request {
         Request::Range(range) => check::range(range).is_ok(),

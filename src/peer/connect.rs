@@ -1,5 +1,5 @@
-//! Connects to the other members. Each of them has one thread here, which makes a connection for
-//! every core of this member, and replaces connections that have ended.
+//! Dials the other members. One thread per peer opens a connection for each local core, and
+//! reconnects when one closes.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,16 +19,14 @@ use super::socket::Connection;
 use crate::cluster::Named;
 use crate::config::tls::Tls;
 
-/// Time limit for establishing a TCP connection.
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time between two rounds of attempts. It doubles after each round that fails. When a connection
-/// has ended, the first attempt follows at once: if it is refused, the process of that member has
-/// ended.
+/// Initial backoff between connection attempts, doubled after each failure. The first attempt after
+/// a disconnect is immediate: "connection refused" then reveals that the peer's process has exited.
 const WAIT_MIN: Duration = Duration::from_millis(50);
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Another member, with a handle to the thread that connects to it.
+/// Another member, with a handle to its connector thread.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: u64,
@@ -36,26 +34,26 @@ pub(super) struct Peer {
     addresses: Arc<Addresses>,
 }
 
-/// What a core tells the thread that connects to a member.
+/// A notification from a core to a connector thread.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Noticed {
-    /// The connection of this core has ended.
+    /// This core's connection has closed.
     Ended(u16),
-    /// The member has connected to this one, so it can be reached.
+    /// The peer has connected to us, so it is reachable.
     IsThere,
 }
 
-/// Name and addresses of a member, shared with the thread that connects to it.
+/// A peer's name and URLs, shared with its connector thread.
 #[derive(Debug)]
 struct Addresses {
     member: Mutex<pb::Member>,
-    /// The member was removed from the cluster. Its connections stay until it ends. The thread
-    /// stops when an attempt to connect fails.
+    /// The peer was removed from the cluster. Existing connections stay open until it exits, and
+    /// the thread stops at the next failed attempt.
     is_removed: AtomicBool,
 }
 
 impl Peer {
-    /// Creates a member, and the connector for it, which [`Connector::start`] starts.
+    /// Creates a peer and its connector. The caller runs [`Connector::start`].
     pub(super) fn new(
         member: &pb::Member,
         own: Hello,
@@ -78,7 +76,7 @@ impl Peer {
         (Peer { id, noticed: sender, addresses }, connector)
     }
 
-    /// Sets name and URLs of the member. `None` means that it was removed from the cluster.
+    /// Updates the peer's name and URLs, or marks it as removed if `None`.
     pub(super) fn update(&self, member: Option<&pb::Member>) {
         match member {
             Some(member) => *self.addresses.member() = member.clone(),
@@ -106,14 +104,14 @@ impl Addresses {
         self.member().peer_ur_ls.clone()
     }
 
-    /// The member as it is named in the log.
+    /// The peer's name for log lines.
     fn name(&self) -> String {
         Named::of(&self.member()).to_string()
     }
 }
 
 pub(super) struct Connector {
-    /// The hello for the other member.
+    /// The hello to send to the peer.
     own: Hello,
     /// Used for `https://` URLs.
     tls: Arc<Tls>,
@@ -121,18 +119,17 @@ pub(super) struct Connector {
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
     noticed: Receiver<Noticed>,
-    /// The error that was logged last about this member. The same error is not logged again.
+    /// The last error logged for this peer, to suppress duplicates.
     last_error: Option<String>,
 }
 
 impl Connector {
-    /// # Errors
-    /// The thread cannot be started.
+    /// Spawns the connector thread.
     pub(super) fn start(self) -> io::Result<()> {
         thread::Builder::new().name("connect".into()).spawn(move || self.run()).map(drop)
     }
 
-    /// Runs until all cores have ended, or the member was removed and cannot be reached.
+    /// Runs until all cores have stopped, or the peer is both removed and unreachable.
     fn run(mut self) {
         let mut missing: BTreeSet<u16> = (0..self.events.cores()).collect();
         let (mut next, mut wait) = (Instant::now(), WAIT_MIN);
@@ -144,7 +141,7 @@ impl Connector {
             };
             match noticed {
                 Ok(Noticed::Ended(core)) => missing.extend([core]),
-                // It has just started. Without this, it could wait a second for the next attempt.
+                // The peer has just started, so skip the backoff of up to a second.
                 Ok(Noticed::IsThere) if !missing.is_empty() => next = Instant::now(),
                 Ok(Noticed::IsThere) => continue,
                 Err(RecvTimeoutError::Timeout) => {}
@@ -207,9 +204,11 @@ impl Connector {
     }
 }
 
-/// Connects to a member at the first of `urls` that works, and exchanges hellos. `tls` is used for
-/// `https://` URLs. The caller checks whether the other member is fit to take part, and the verdict,
-/// which can be [`Refusal::UnknownMember`]. `resolved` is called with the addresses of the URLs.
+/// Connects to the first of `urls` that works, and exchanges hellos. Calls `resolved` with each
+/// URL's addresses.
+///
+/// The caller must still check the peer's directory ID and its verdict, which may be
+/// [`Refusal::UnknownMember`].
 pub(super) fn connect(
     urls: &[String],
     own: &Hello,
@@ -222,7 +221,8 @@ pub(super) fn connect(
             Some(("http", authority)) => (authority, None),
             Some(("https", authority)) => (authority, Some(tls)),
             _ => {
-                last = Error::Io(io::Error::other(format!("{url} is no http:// or https:// URL")));
+                last =
+                    Error::Io(io::Error::other(format!("{url} is not an http:// or https:// URL")));
                 continue;
             }
         };
@@ -236,7 +236,7 @@ pub(super) fn connect(
         resolved(addresses.as_slice());
         let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
         for address in addresses {
-            let socket = TcpStream::connect_timeout(&address, CONNECT_WITHIN);
+            let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
             match socket.map_err(Error::from).and_then(|socket| greet(socket, host, tls, own)) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => last = error,

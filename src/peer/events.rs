@@ -1,7 +1,7 @@
-//! Queues through which the threads of this module give the cores connections and other events.
+//! Queues that deliver connections and other events from this module's threads to the cores.
 //!
-//! An event replaces the older one that it makes pointless. So a core that takes no events, because
-//! it is busy, has a few for each connection that other members may have with it, and no more.
+//! A new event replaces any older one that it makes obsolete. This bounds the queue of a busy core
+//! to a few events per possible peer connection.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
@@ -13,29 +13,29 @@ use super::socket::Connection;
 use crate::redo::Configuration;
 use crate::release::Release;
 
-/// An event for a core.
+/// An event for a core. A leading `u64` is the ID of the member concerned.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A member was added, and will be connected.
+    /// A member was added, and is about to be dialed.
     Joined(Peer),
-    /// A connection to this member, on which the core sends messages.
+    /// An outgoing connection to the member.
     Connected(u64, Connection),
-    /// A connection from this core of this member, on which the core receives messages.
+    /// An incoming connection from the given core of the member.
     Accepted(u64, u16, Connection),
-    /// The members of the cluster, as this member has reported them.
+    /// The membership, as reported by the member.
     Members(u64, Arc<Configuration>),
-    /// The mark of this member's data directory.
+    /// The member's directory ID.
     Mark(u64, u64),
-    /// The release of this member.
+    /// The member's release.
     Release(u64, Release),
-    /// This member has refused this one, because it has taken part with another data directory.
+    /// The member rejected us because it knows us with a different data directory.
     Replaced(u64),
-    /// A connection with this member has ended, or cannot be made. Messages may be lost.
+    /// A connection with the member closed or could not be opened. Messages may be lost.
     Disconnected(u64),
 }
 
 impl Event {
-    /// Whether a connection with this member has begun or ended.
+    /// Whether this event opens or closes a connection with `member`.
     fn is_connection_of(&self, member: u64) -> bool {
         match self {
             Event::Connected(of, _) | Event::Accepted(of, ..) | Event::Disconnected(of) => {
@@ -56,7 +56,7 @@ struct EventQueue {
     waker: AtomicWaker,
 }
 
-/// One queue for each core, which takes all events in each turn.
+/// One queue per core, which drains it on every turn.
 #[derive(Debug)]
 pub(super) struct EventQueues(Box<[EventQueue]>);
 
@@ -96,8 +96,8 @@ impl EventQueues {
         queue.waker.wake();
     }
 
-    /// Gives a connection from core `from` of a member to the core that receives its messages. If
-    /// both members have the same number of cores, that is the core that owns the lanes.
+    /// Hands a connection from the peer's core `from` to a local core. If both members have the
+    /// same core count, that core owns the same lanes.
     pub(super) fn accepted(&self, member: u64, from: u16, connection: Connection) {
         let core = from % self.cores();
         let mut events =
@@ -109,17 +109,17 @@ impl EventQueues {
         drop(events);
         self.give(core, Event::Accepted(member, from, connection));
         if has_lost {
-            // Nothing was read from the connection before.
+            // The replaced connection was never read, so its messages are lost.
             self.disconnected(member);
         }
     }
 
-    /// Tells every core that a connection with a member has ended or cannot be made.
+    /// Notifies every core that a connection with `member` closed or could not be opened.
     pub(super) fn disconnected(&self, member: u64) {
         (0..self.cores()).for_each(|core| self.give(core, Event::Disconnected(member)));
     }
 
-    /// Tells every core that a member was added.
+    /// Notifies every core that a member was added.
     pub(super) fn joined(&self, peer: &Peer) {
         (0..self.cores()).for_each(|core| self.give(core, Event::Joined(peer.clone())));
     }
@@ -129,7 +129,7 @@ impl EventQueues {
         std::mem::take(&mut *queue.events.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Ready if there are events. Otherwise, `waker` is woken when there are.
+    /// Ready if there are events. Otherwise registers `waker`.
     pub(super) fn poll(&self, core: u16, waker: &Waker) -> Poll<()> {
         let queue = &self.0[usize::from(core)];
         queue.waker.register(waker);
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_core_that_takes_no_events_has_few_of_them() {
+    fn the_queue_of_a_busy_core_stays_small() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
         let connect = || {
@@ -167,7 +167,7 @@ mod tests {
             queues.accepted(2, core, connect());
         }
         queues.disconnected(3);
-        // Messages on the connections that were replaced are lost.
+        // Messages on the replaced connections are lost.
         let events = queues.take(0);
         let is = |wanted: fn(&Event) -> bool| events.iter().filter(|it| wanted(it)).count();
         assert_eq!(is(|it| matches!(it, Event::Accepted(2, 0 | 2, _))), 2);

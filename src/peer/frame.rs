@@ -1,42 +1,39 @@
-//! A frame contains messages that a core sends to another member in one turn, with a checksum.
+//! Framing: a frame holds messages that a core sends to a peer in one turn, with a checksum.
 //!
 //! ```text
 //! offset  size  field, little-endian
 //!      0     4  len        payload bytes, up to 2^30
 //!      4     4  crc32c     over the payload
-//!      8     4  head       crc32c over bytes 0..8, so that a damaged length is found at once
-//!     12   len  messages, one after the other
+//!      8     4  head       crc32c over bytes 0..8, to detect a corrupt length immediately
+//!     12   len  messages, concatenated
 //! ```
 
 use std::ops::Range;
 
-/// Number of bytes before the messages.
 pub(super) const HEAD_BYTES: usize = 12;
 
-/// The maximum size of a payload. The longest possible message is a log entry, and no entry of the log
-/// is longer.
+/// The largest possible message is a log entry, and no entry exceeds this.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 
-/// Size of the receive buffer, as long as no frame is larger.
+/// Size of the receive buffer, unless a frame needs more.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The buffer grows by at most this much at a time.
 const GROWTH_BYTES_MAX: usize = 1 << 20;
 
-/// The bytes are no valid frame: they were damaged in transit, or the sender uses another format.
+/// The bytes were corrupted in transit, or the sender uses a different format.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("a frame is damaged")]
+#[error("a frame is corrupt")]
 pub struct Damaged;
 
-/// Begins a frame at the end of `out`, and returns its offset.
+/// Starts a frame at the end of `out`, and returns its offset.
 pub(super) fn begin(out: &mut Vec<u8>) -> usize {
     let at = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
     at
 }
 
-/// Completes the frame that begins at offset `at` and extends to the end of `out`. A frame without
-/// messages is removed.
+/// Finishes the frame that spans from `at` to the end of `out`, or removes it if it is empty.
 pub(super) fn end(out: &mut Vec<u8>, at: usize) {
     let payload = &out[at + HEAD_BYTES..];
     if payload.is_empty() {
@@ -55,7 +52,7 @@ pub(super) fn end(out: &mut Vec<u8>, at: usize) {
 #[derive(Debug)]
 pub(super) struct Frames {
     buffer: Vec<u8>,
-    /// The received bytes that were not taken yet.
+    /// The received bytes not yet consumed.
     filled: Range<usize>,
 }
 
@@ -64,8 +61,8 @@ impl Frames {
         Frames { buffer: vec![0; BUFFER_BYTES], filled: 0..0 }
     }
 
-    /// The space for the next received bytes. It is never empty. The buffer grows with the bytes
-    /// that have arrived, and not with the length that a frame states.
+    /// Returns the non-empty space to receive into. The buffer grows with the bytes actually
+    /// received, never with the length a frame claims.
     pub(super) fn space(&mut self) -> &mut [u8] {
         if self.filled.is_empty() {
             self.filled = 0..0;
@@ -77,28 +74,27 @@ impl Frames {
                 self.buffer.copy_within(self.filled.clone(), 0);
                 self.filled = 0..self.filled.len();
             } else {
-                // The capacity doubles, but zeroing all of it would stall the core for a large frame.
+                // The capacity doubles, but zeroing all of it would stall the core for a large
+                // frame.
                 self.buffer.resize(self.buffer.len() + self.buffer.len().min(GROWTH_BYTES_MAX), 0);
             }
         }
         &mut self.buffer[self.filled.end..]
     }
 
-    /// Notes that `count` bytes were written to the space.
+    /// Records that `count` bytes were written to [`Frames::space`].
     pub(super) fn arrived(&mut self, count: usize) {
         self.filled.end += count;
     }
 
-    /// Whether a complete frame has arrived, or a damaged one.
+    /// Whether a complete or corrupt frame is buffered.
     pub(super) fn has_next(&self) -> bool {
         self.head()
             .map_or(true, |head| head.is_some_and(|(len, _)| self.filled.len() >= HEAD_BYTES + len))
     }
 
-    /// Takes the payload of the next frame, if all of it has arrived.
-    ///
-    /// # Errors
-    /// [`Damaged`]; the bytes that follow cannot be used.
+    /// Returns the next frame's payload if it is complete. After an error, the rest of the stream
+    /// is unusable.
     pub(super) fn next(&mut self) -> Result<Option<&[u8]>, Damaged> {
         let Some((len, crc)) = self.head()? else { return Ok(None) };
         if self.filled.len() < HEAD_BYTES + len {
@@ -139,13 +135,13 @@ mod tests {
         out
     }
 
-    /// Receives the bytes in pieces of at most `piece` bytes, and takes each frame as soon as it is
+    /// Feeds `bytes` in chunks of at most `chunk_bytes` bytes, and collects each frame as soon as it is
     /// complete.
-    fn received(mut bytes: &[u8], piece: usize) -> Result<Vec<Vec<u8>>, Damaged> {
+    fn received(mut bytes: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<u8>>, Damaged> {
         let (mut frames, mut payloads) = (Frames::new(), Vec::new());
         while !bytes.is_empty() {
             let space = frames.space();
-            let count = piece.min(space.len()).min(bytes.len());
+            let count = chunk_bytes.min(space.len()).min(bytes.len());
             space[..count].copy_from_slice(&bytes[..count]);
             frames.arrived(count);
             bytes = &bytes[count..];
@@ -157,16 +153,16 @@ mod tests {
     }
 
     #[test]
-    fn frames_arrive_whole_however_they_are_cut() {
+    fn frames_are_reassembled_from_any_chunking() {
         let payloads = [&b"a"[..], &[7; 300], &[8; 200_000], b"b", &[9; 70_000]];
         let bytes: Vec<u8> = payloads.iter().flat_map(|payload| framed(payload)).collect();
-        for piece in [1, 11, 12, 13, 4096, 65_536, usize::MAX] {
-            assert_eq!(received(&bytes, piece).expect("sound"), payloads, "{piece}");
+        for chunk_bytes in [1, 11, 12, 13, 4096, 65_536, usize::MAX] {
+            assert_eq!(received(&bytes, chunk_bytes).expect("valid"), payloads, "{chunk_bytes}");
         }
     }
 
     #[test]
-    fn a_stated_length_needs_no_memory() {
+    fn a_claimed_length_allocates_nothing() {
         let mut head = [0; HEAD_BYTES];
         head[..4].copy_from_slice(&(PAYLOAD_BYTES_MAX as u32).to_le_bytes());
         let crc = crc32c::crc32c(&head[..8]);
@@ -187,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_noticed_as_soon_as_it_can_be() {
+    fn every_bit_flip_is_detected() {
         let bytes = framed(b"some messages");
         for bit in 0..8 * bytes.len() {
             let mut flipped = bytes.clone();

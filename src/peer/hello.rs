@@ -1,30 +1,29 @@
-//! The hello is the first message in each direction of a connection. It identifies the sender, so
-//! that a member can refuse connections that do not belong to its cluster. This module does not use
-//! sockets.
+//! The hello: the first message in each direction of a connection. It identifies the sender, so
+//! that a member can reject connections from outside its cluster. This module does no I/O.
 //!
 //! ```text
 //! offset  size  field, little-endian
 //!      0     8  magic      "coredp2p"
-//!      8     2  newest     release of the sender, which knows the messages of all releases before it
-//!     10     2  oldest     version of the sender's cluster: members of older releases do not know its messages
+//!      8     2  newest     sender's release; it understands all earlier releases
+//!     10     2  oldest     sender's cluster version; older releases cannot read its messages
 //!     12     2  lanes      number of lanes
-//!     14     2  core       of the connecting member: the only one that sends on this connection;
+//!     14     2  core       the dialing core, which is the only sender on this connection;
 //!                          or `JOIN` or `CHECKPOINT`, if no core uses it
-//!     16     8  cluster    id of the cluster
-//!     24     8  from       id of the sender
-//!     32     8  to         id of the member that the sender expects at the other end
-//!     40     8  session    differs after each start of the sender
-//!     48     1  verdict    of the accepting member: 0, or the number of a `Refusal`;
+//!     16     8  cluster    cluster ID
+//!     24     8  from       sender's member ID
+//!     32     8  to         member ID that the sender expects to reach
+//!     40     8  session    changes whenever the sender restarts
+//!     48     1  verdict    from the accepting member: 0, or the code of a `Refusal`;
 //!                          the connecting member sends 0
-//!     49     3  list       version of the membership that the sender knows, at most 2^24 - 1
+//!     49     3  list       sender's membership version, at most 2^24 - 1
 //!     52     4  crc32c     over bytes 0..52 and 56..72
-//!     56     8  mark       of the sender's data directory
-//!     64     8  birth      of the sender's cluster, or 0 if the sender has no data yet
+//!     56     8  mark       sender's directory ID
+//!     64     8  birth      incarnation ID of the sender's cluster, or 0 if the sender has no data yet
 //! ```
 //!
-//! The connecting member sends its hello first, and the accepting member answers with its own. The
-//! magic, the versions, the verdict and the checksum have the same offsets in every version. If the versions of the
-//! membership differ, [the newer one follows](super::member_list).
+//! The connecting member sends its hello first, and the accepting member replies with its own. The
+//! magic, versions, verdict and checksum are at the same offsets in every release. If the
+//! membership versions differ, [the newer membership is sent next](super::member_list).
 
 use std::io;
 use std::time::Duration;
@@ -36,14 +35,14 @@ use crate::tls;
 
 pub(super) const HELLO_BYTES: usize = 72;
 
-/// Time limit for the exchange of hellos.
+/// Timeout for exchanging hellos.
 pub(super) const HELLO_WITHIN: Duration = Duration::from_secs(2);
 
 const LIST_MAX: u64 = (1 << 24) - 1;
 
 const MAGIC: &[u8; 8] = b"coredp2p";
 
-/// A hello. The table above describes the fields.
+/// See the module documentation for the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
     pub newest: u16,
@@ -59,38 +58,38 @@ pub(super) struct Hello {
     pub marks: Marks,
 }
 
-/// Why a member refuses a connection. Both members report the same text.
+/// Why a connection is rejected. Both members log the same text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
+#[allow(missing_docs, reason = "the error messages describe the variants")]
 pub enum Refusal {
     #[error(
-        "one of the two members has an older release than the version of the cluster. Start a newer release there, or let the cluster go back to the older one first: `etcdctl downgrade enable`. A member of 0.2 can never be in a cluster with a later release: restore a backup of its cluster, or follow it with --follow"
+        "one of the two members runs a release older than the cluster version. Upgrade it, or downgrade the cluster first: `etcdctl downgrade enable`. A member of 0.2 can never be in a cluster with a later release: restore a backup of its cluster, or follow it with --follow"
     )]
     Version = 1,
     #[error(
-        "the two members are not of the same cluster; --initial-cluster and --initial-cluster-token must be the same on all members, and restored members need the same backup and the same restore options"
+        "the two members belong to different clusters; --initial-cluster and --initial-cluster-token must be the same on all members, and restored members need the same backup and the same restore options"
     )]
     Cluster = 2,
     #[error(
         "another member listens at this address; check --initial-cluster and --initial-advertise-peer-urls"
     )]
     WrongMember = 3,
-    #[error("the member that connects is not part of the cluster")]
+    #[error("the connecting member is not part of the cluster")]
     UnknownMember = 4,
     #[error(
         "the two members do not have the same number of lanes; --lanes must be the same on all members"
     )]
     Lanes = 5,
     #[error(
-        "the two members have data of different clusters with the same name: most members of one have lost their disks and begun again, or a member was started with --force-new-cluster. Decide which data is right, and replace the members of the other cluster"
+        "the two members have data of different clusters with the same name: a majority of one lost their disks and started over, or a member was started with --force-new-cluster. Decide which data is right, and replace the members of the other cluster"
     )]
     OtherBirth = 6,
     #[error(
-        "the member that connects has taken part with another data directory, and its vote could lose data that was acknowledged there. If that directory is lost, remove the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`, then start it with an empty data directory and --initial-cluster-state existing"
+        "the connecting member previously used a different data directory, and its vote could lose data that was acknowledged there. If that directory is lost, remove the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`, then start it with an empty data directory and --initial-cluster-state existing"
     )]
     Replaced = 7,
     #[error(
-        "the member that connects has no data, and the cluster does not know it yet; it can connect when a majority of the other members runs"
+        "the connecting member has no data, and the cluster does not know it yet; it can connect once a majority of the other members is running"
     )]
     Unlisted = 8,
 }
@@ -116,13 +115,13 @@ const REFUSALS: [Refusal; 8] = [
     Refusal::Unlisted,
 ];
 
-/// Why there is no connection to a member.
+/// Why connecting to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The other side has accepted this member, but not the other way round.
-    #[error("refused the member that listens there as if it had connected: {0}")]
+    /// The peer accepted us, but we rejected it.
+    #[error("rejected the member at this address as if it had connected: {0}")]
     Refuses(Refusal),
     #[error("the other side is not a member of a cored cluster")]
     NotAHello,
@@ -154,7 +153,7 @@ impl Hello {
         }
     }
 
-    /// The hello of this member. The caller sets `to` and `core`.
+    /// This member's hello. The caller sets `to` and `core`.
     pub(super) fn of(members: &Members, lanes: u16, session: u64) -> Hello {
         let Members { cluster_id: cluster, own_id: from, mark: own, .. } = *members;
         let marks = Marks { own, birth: members.configuration.birth };
@@ -162,7 +161,7 @@ impl Hello {
         Hello { lanes, cluster, from, session, list, marks, ..Hello::without_id(0) }
     }
 
-    /// The same hello after the list of members or the version of the cluster has changed.
+    /// A copy updated with the current membership and cluster version.
     pub(super) fn with(&self, list: &Configuration, version: Release) -> Hello {
         let marks = Marks { birth: list.birth, ..self.marks };
         Hello { marks, list: list.version.min(LIST_MAX), oldest: version.number(), ..*self }
@@ -211,8 +210,8 @@ impl Hello {
         })
     }
 
-    /// Decides whether this member accepts a connection from the member that has sent `theirs`.
-    /// `list` has the members of the cluster.
+    /// Decides whether to accept a connection from the sender of `theirs`, given the membership
+    /// `list`.
     pub(super) fn check(&self, theirs: &Hello, list: &Configuration) -> Result<(), Refusal> {
         self.check_version(theirs)?;
         if theirs.cluster != self.cluster {
@@ -229,29 +228,30 @@ impl Hello {
         }
     }
 
-    /// Decides whether the sender of this hello may take part, with the data that it has.
+    /// Checks the sender's directory ID and incarnation ID against the membership.
     pub(super) fn check_marks(&self, list: &Configuration) -> Result<(), Refusal> {
         Ok(cluster::check_marks(list, self.from, self.marks)?)
     }
 
-    /// Checks that each member knows the version of the other one's cluster.
+    /// Checks that each member supports the other's cluster version.
     pub(super) fn check_version(&self, theirs: &Hello) -> Result<(), Refusal> {
         let have_one = theirs.newest >= self.oldest && self.newest >= theirs.oldest;
         if have_one { Ok(()) } else { Err(Refusal::Version) }
     }
 
-    /// Whether the accepting member has rejected the connection only because its membership lacks the other one.
+    /// Whether the only reason for rejection is that the connecting member is not in the acceptor's
+    /// membership.
     pub(super) fn is_unknown_member(&self) -> bool {
         self.verdict == Refusal::UnknownMember as u8
     }
 
-    /// The decision of the accepting member. A refusal is returned as an error.
+    /// The accepting member's decision, with a rejection as an error.
     pub(super) fn verdict(&self) -> Result<(), Error> {
         match self.verdict {
             0 => Ok(()),
             number => {
                 let refusal = REFUSALS.iter().find(|refusal| **refusal as u8 == number);
-                // A newer member may have a reason that this release does not know.
+                // A newer peer may send a code that this release does not know.
                 Err(refusal.map_or(Error::Refused(Refusal::Version), |refusal| (*refusal).into()))
             }
         }
@@ -283,9 +283,9 @@ mod tests {
     };
 
     #[test]
-    fn a_hello_arrives_as_it_was_said_or_not_at_all() {
+    fn a_hello_round_trips_and_corruption_is_detected() {
         let bytes = OWN.encode();
-        assert_eq!(Hello::decode(&bytes).expect("sound"), OWN);
+        assert_eq!(Hello::decode(&bytes).expect("valid"), OWN);
         for at in 0..HELLO_BYTES {
             let mut damaged = bytes;
             damaged[at] ^= 0x10;
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_do_not_belong_together_are_refused() {
+    fn mismatched_members_are_rejected() {
         let other = Hello { from: 8, to: 7, ..OWN };
         let members = [7, 8].map(|id| pb::Member { id, ..Default::default() });
         let (members, marks) = (members.into(), [(8, 70)].into());
@@ -315,7 +315,7 @@ mod tests {
         ] {
             assert_eq!(checked(theirs), Err(refusal));
             let answer = Hello { verdict: refusal as u8, ..OWN };
-            let heard = answer.verdict().expect_err("refused");
+            let heard = answer.verdict().expect_err("rejected");
             assert_eq!(heard.to_string(), refusal.to_string(), "both sides report the same");
         }
         let preview = Hello { newest: 2, oldest: 2, ..other };

@@ -1,4 +1,4 @@
-//! Receives the messages that one core of another member sends to a core of this one.
+//! The receiving side of a connection from a peer's core to a local core.
 
 use std::io;
 use std::sync::Arc;
@@ -13,15 +13,14 @@ use crate::metrics;
 use crate::redo::Malformed;
 use crate::tls::Reader;
 
-/// A connection on which a core receives messages.
 pub(super) struct Incoming {
     pub(super) member: u64,
-    /// The core of the other member.
+    /// The peer's core.
     pub(super) core: u16,
     counts: Arc<metrics::Peer>,
     reader: Reader,
     frames: Frames,
-    /// Why the connection has ended.
+    /// Why the connection closed.
     end: Option<io::Error>,
 }
 
@@ -36,9 +35,8 @@ impl Incoming {
         Ok(Incoming { member: counts.member, core, counts, reader, frames, end: None })
     }
 
-    /// Ready if a frame or the end of the connection has arrived. Otherwise, the task of `cx` is
-    /// woken when more arrives. Nothing is read beyond the next frame, so a member that sends
-    /// faster than this core works has to wait (back-pressure).
+    /// Ready once a frame has arrived or the connection has closed. Stops reading at the next
+    /// complete frame, which applies backpressure to a peer that outpaces this core.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.end.is_none() && !self.frames.has_next() {
             match self.reader.poll_read(cx, self.frames.space()) {
@@ -54,11 +52,10 @@ impl Incoming {
         Poll::Ready(())
     }
 
-    /// Takes the messages that have arrived. `own` is the hello of this member.
+    /// Passes the received messages to `visit`. `own` is this member's hello.
     ///
-    /// # Errors
-    /// The connection has ended. [`io::ErrorKind::InvalidData`]: it must end, because the member has sent something that no
-    /// member sends.
+    /// An error means the connection is finished: either it closed, or the peer sent something
+    /// invalid ([`io::ErrorKind::InvalidData`]).
     pub(super) fn take(&mut self, own: &Hello, visit: impl FnMut(PeerMessage)) -> io::Result<()> {
         if let Err(invalid) = self.take_frames(own, visit) {
             self.counts.received_failures.add(1);

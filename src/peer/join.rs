@@ -1,13 +1,13 @@
-//! Lets a process ask a member for the configuration of its cluster. A process that joins a cluster
-//! does this before it has a member id. The member answers with its hello, and then with:
+//! Fetches a cluster's membership from one of its members. A joining process does this before it
+//! has a member ID. The member responds with its hello, followed by:
 //!
 //! ```text
 //! offset  size  field, little-endian
 //!      0     4  len       number of bytes after the checksum
 //!      4     4  crc32c    over these bytes
-//!      8     8  cluster   its id
-//!     16     2  lanes     their number
-//!     18     .  the newest configuration that the member knows, encoded as in its log
+//!      8     8  cluster   cluster ID
+//!     16     2  lanes     number of lanes
+//!     18     .  the member's latest membership, encoded as in its log
 //! ```
 
 use std::io::{self, Read as _, Write as _};
@@ -19,37 +19,31 @@ use crate::config::tls::Tls;
 use crate::redo::{self, Configuration, Reader, Record, Seen};
 use crate::release::Release;
 
-/// The value of `core` in the hellos of such a connection.
+/// The hello's `core` value that identifies a join connection.
 pub(super) const JOIN: u16 = u16::MAX - 1;
 
 /// Number of bytes between the checksum and the configuration.
 const HEAD_BYTES: usize = 10;
 
-/// The maximum size of an answer. A configuration is much shorter.
+/// Maximum response size. Real memberships are much smaller.
 pub(super) const ANSWER_BYTES_MAX: u32 = 1 << 20;
 
-/// A cluster, as one of its members describes it.
+/// A cluster, as described by one of its members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Found {
-    /// The id of the cluster.
     pub cluster_id: u64,
-    /// The number of lanes.
     pub lanes: u16,
-    /// The members of the cluster.
     pub configuration: Configuration,
 }
 
-/// Asks the member at `urls`. `tls` is used for `https://` URLs.
-///
-/// # Errors
-/// The member cannot be reached, or does not belong to a cluster.
+/// Queries the member at `urls`. Fails if it is unreachable or not part of a cluster.
 pub fn ask(urls: &[String], tls: &Tls) -> io::Result<Found> {
     let own = Hello::without_id(JOIN);
     let (mut connection, _) = connect(urls, &own, tls, &|_| ()).map_err(io::Error::other)?;
     decode(&read_framed(&mut connection)?)
 }
 
-/// Reads length and checksum, and returns the bytes after them.
+/// Reads a payload that is prefixed with its length and checksum.
 pub(super) fn read_framed(connection: &mut Connection) -> io::Result<Vec<u8>> {
     let mut head = [0; 8];
     connection.read_exact(&mut head)?;
@@ -69,7 +63,7 @@ pub(super) fn write_framed(connection: &mut Connection, bytes: &[u8]) -> io::Res
     connection.write_all(&[&len.to_le_bytes(), &crc.to_le_bytes(), bytes].concat())
 }
 
-/// Answers a process that has sent `theirs`.
+/// Serves a join request from the process whose hello is `theirs`.
 pub(super) fn answer(
     mut connection: Connection,
     own: &Hello,

@@ -1,4 +1,4 @@
-//! The connections of one core with the other members. The drive loop of the core polls them.
+//! One core's connections to all peers, polled by the core's drive loop.
 
 use std::io;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use crate::metrics;
 use crate::redo::Configuration;
 use crate::release::Release;
 
-/// Time between two pings, which measure how long another member takes to answer.
-const PING_EVERY: Duration = Duration::from_secs(5);
+/// Interval between pings, which measure the round-trip time to each peer.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Everything that a core needs to create its [`Links`]. It is moved to the thread of the core.
+/// Everything a core needs to create its [`Links`] on its own thread.
 pub struct LinksSetup {
     pub(super) core: u16,
-    /// The hello of this member.
+    /// This member's hello.
     pub(super) own: Hello,
     pub(super) tls: Arc<Tls>,
     pub(super) events: Arc<EventQueues>,
@@ -34,13 +34,13 @@ pub struct LinksSetup {
     pub(super) peers: Vec<Peer>,
 }
 
-/// The connections of one core. The default is for a member that never has others.
+/// One core's connections. The default is for a member that never has peers.
 #[derive(Default)]
 pub struct Links {
     setup: Option<LinksSetup>,
     pub(super) to: Vec<Outgoing>,
     from: Vec<Incoming>,
-    /// Requests that could not be sent, with the member to which they should go.
+    /// Requests that could not be sent, with their destination.
     unsent: Vec<(u64, Unsent)>,
     /// See [`Links::set_version`].
     version: Release,
@@ -50,8 +50,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// Creates the connections of the core on whose thread this is called. They are established in
-    /// the background.
+    /// Must be called on the core's own thread. Connections are established in the background.
     #[must_use]
     pub fn new(setup: LinksSetup) -> Links {
         let mut links = Links::default();
@@ -60,44 +59,44 @@ impl Links {
         links
     }
 
-    /// Another member, if it has refused this one because this one has taken part with another data directory. Core 0
-    /// is told.
+    /// The peer, if any, that rejected this member for having used a different data directory. Only
+    /// set on core 0.
     #[must_use]
     pub fn refused_by(&self) -> Option<u64> {
         self.refused_by
     }
 
-    /// Whether there has been no other member since this one started.
+    /// Whether this member has had no peers since startup.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.to.is_empty()
     }
 
-    /// What this core has counted of its connections, for each other member.
+    /// This core's connection metrics, per peer.
     #[must_use]
     pub fn counts(&self) -> Vec<Arc<metrics::Peer>> {
         self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
     }
 
-    /// Called several times a second. Passes on a newer membership, and sometimes sends a ping to the
-    /// other members. Core 0 does this for all cores.
+    /// Called several times a second. On core 0, forwards any newer membership to the engine and
+    /// periodically pings the peers.
     pub fn tick(&mut self) {
         let Some(setup) = self.setup.as_ref().filter(|setup| setup.core == 0) else { return };
         setup.list.offer_received(&setup.events);
-        if self.pinged.is_none_or(|last| last.elapsed() >= PING_EVERY) {
+        if self.pinged.is_none_or(|last| last.elapsed() >= PING_INTERVAL) {
             self.pinged = Some(Instant::now());
             self.to.iter_mut().for_each(Outgoing::ping);
         }
     }
 
-    /// The URLs of another member. Only core 0 knows those of members that were added later.
+    /// A peer's URLs. Only core 0 knows those of peers added after startup.
     #[must_use]
     pub fn urls(&self, member: u64) -> Vec<String> {
         let peers = self.setup.iter().flat_map(|setup| &setup.peers);
         peers.filter(|peer| peer.id == member).flat_map(Peer::urls).collect()
     }
 
-    /// Sets the version of the cluster: members of that release must be able to read all messages from now on.
+    /// Sets the cluster version. From now on, all messages must be readable by that release.
     pub fn set_version(&mut self, version: Release) {
         if self.version != version {
             self.version = version;
@@ -106,7 +105,7 @@ impl Links {
         }
     }
 
-    /// Applies a new list of members. Called on core 0, which informs the other cores.
+    /// Applies a new membership. Called on core 0, which notifies the other cores.
     pub fn configure(&mut self, configuration: &Configuration) {
         let Some(LinksSetup { own, tls, events, list, peers, .. }) = &mut self.setup else {
             return;
@@ -125,7 +124,7 @@ impl Links {
                 continue;
             }
             let (peer, connector) = Peer::new(member, *own, tls, list, events);
-            // The cores must know the new member before they get connections to it.
+            // The cores must learn of the new member before they receive connections to it.
             events.joined(&peer);
             peers.push(peer);
             if let Err(error) = connector.start() {
@@ -134,8 +133,8 @@ impl Links {
         }
     }
 
-    /// Sends the messages of a turn without blocking. A request that cannot be sent is answered
-    /// with an error by [`Links::take`]. Other messages that cannot be sent are dropped.
+    /// Sends a turn's messages without blocking. If a request cannot be sent, [`Links::take`]
+    /// yields an error response for it. Other messages that cannot be sent are dropped.
     pub fn send(&mut self, messages: &mut Vec<(u64, PeerMessage)>) {
         let Some(setup) = &self.setup else { return messages.clear() };
         for (member, message) in messages.drain(..) {
@@ -150,7 +149,7 @@ impl Links {
         }
     }
 
-    /// Sends logins to all other members with the messages of this turn.
+    /// Broadcasts newly issued auth tokens along with this turn's messages.
     pub fn send_logins(&mut self, logins: &[Login]) {
         for login in logins {
             for to in &mut self.to {
@@ -160,8 +159,7 @@ impl Links {
         }
     }
 
-    /// Ready if there is something to take. Otherwise, the task of `cx` is woken when there is.
-    /// Messages are read only if `reads` is set.
+    /// Ready if [`Links::take`] has input. Messages are read only if `reads` is set.
     pub fn poll_arrived(&mut self, cx: &mut Context<'_>, reads: bool) -> Poll<()> {
         let Some(setup) = &self.setup else { return Poll::Pending };
         for to in &mut self.to {
@@ -173,18 +171,18 @@ impl Links {
         for from in self.from.iter_mut().filter(|_| reads) {
             arrived |= from.poll(cx).is_ready();
         }
-        // Polled last, because the calls above add an event when a connection has ended.
+        // Poll this last, because the calls above add an event when a connection closes.
         arrived |= setup.events.poll(setup.core, cx.waker()).is_ready();
         if arrived { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Whether there is something to take for which the core will not be woken.
+    /// Whether there is pending input that will not wake the core.
     #[must_use]
     pub fn wants_turn(&self) -> bool {
         !self.unsent.is_empty()
     }
 
-    /// Takes all inputs that have arrived.
+    /// Passes all pending inputs to `visit`.
     pub fn take(&mut self, mut visit: impl FnMut(Input)) {
         let Some(setup) = &self.setup else { return };
         let to = &mut self.to;
@@ -217,19 +215,19 @@ impl Links {
                     let to = self.to.iter_mut().find(|to| to.member == member);
                     let to = to.expect("a member is known before it is connected");
                     match to.connect(connection) {
-                        Ok(()) => setup.note_connected(member),
+                        Ok(()) => setup.log_connected(member),
                         Err(error) => setup.end(to, &error),
                     }
                 }
                 Event::Accepted(member, core, connection) => {
-                    // The other side made this connection because the one before it has ended. This
-                    // side could notice the end much later.
+                    // The peer reconnected because the previous connection closed, which this side
+                    // might not notice until much later.
                     self.from.retain(|from| {
-                        let is_over = (from.member, from.core) == (member, core);
-                        if is_over {
+                        let is_replaced = (from.member, from.core) == (member, core);
+                        if is_replaced {
                             setup.lost(member, &io::ErrorKind::ConnectionReset.into());
                         }
-                        !is_over
+                        !is_replaced
                     });
                     // A member that has just joined can connect before `Event::Joined`.
                     let to = self.to.iter().find(|to| to.member == member);
@@ -251,9 +249,9 @@ impl Links {
                     let to = self.to.iter_mut().filter(|to| to.member == member);
                     let unsent =
                         to.flat_map(Outgoing::take_waiting_requests).map(|unsent| (member, unsent));
-                    // These requests were certainly not executed. They come before `PeerGone`,
-                    // after which the engine must assume that requests without an answer may have
-                    // been executed.
+                    // These requests were definitely not executed. They must precede `PeerGone`,
+                    // after which the engine assumes that any outstanding request may have been
+                    // executed.
                     unsent.for_each(|unsent| visit(refused(unsent)));
                     visit(Input::PeerGone(member));
                 }
@@ -263,15 +261,15 @@ impl Links {
     }
 }
 
-/// The answer for a request that was not sent.
+/// The error response for an unsent request.
 fn refused((member, (asker, error)): (u64, Unsent)) -> Input {
     Input::Peer(member, PeerMessage::Answered { asker, answer: Err(error) })
 }
 
 impl LinksSetup {
-    /// Logs that this member has connected to another one. All cores connect at the same time, so core 0 does this for
-    /// them, and also logs when the connection has ended.
-    fn note_connected(&self, member: u64) {
+    /// Logs a new outgoing connection. All cores connect together, so only core 0 logs connects and
+    /// disconnects.
+    fn log_connected(&self, member: u64) {
         if self.core == 0 {
             tracing::info!(member = self.named(member), "connected to a member");
         }
@@ -282,7 +280,7 @@ impl LinksSetup {
         peer.map_or_else(|| format!("{member:016x}"), Peer::name)
     }
 
-    /// Called when a connection that this member had made has ended.
+    /// Handles the loss of an outgoing connection.
     fn end(&self, to: &mut Outgoing, error: &io::Error) {
         if self.core == 0 {
             let member = self.named(to.member);
@@ -292,17 +290,17 @@ impl LinksSetup {
         self.lost(to.member, error);
     }
 
-    /// Tells all cores that a connection has ended: messages may be lost, and any core may wait for
-    /// one of them.
+    /// Notifies all cores of a closed connection, since any of them may be waiting for a lost
+    /// message.
     fn lost(&self, member: u64, error: &io::Error) {
         let peer = format!("{member:016x}");
-        tracing::debug!(peer, core = self.core, %error, "a connection with a member has ended");
+        tracing::debug!(peer, core = self.core, %error, "a connection with a member closed");
         self.events.disconnected(member);
     }
 }
 
 impl Drop for Links {
-    /// When a core ends, the whole member ends. So it accepts no more connections.
+    /// The whole member exits when a core stops, so stop accepting connections.
     fn drop(&mut self) {
         if let Some(setup) = &self.setup {
             setup.listening.close();

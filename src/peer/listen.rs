@@ -1,15 +1,16 @@
-//! Accepts connections from the other members. There is one thread for each listening socket, and
-//! one for each new connection, which exchanges the hellos and gives the connection to a core. With
-//! TLS, the threads of [`Handshakes`] do the handshake before that. Connections from the addresses
-//! of members have priority, so that others can neither delay nor end their handshakes.
+//! Accepts connections from peers.
 //!
-//! Anybody may connect, so everything that a connection needs is limited:
+//! Each listening socket has a thread. Each new connection gets another, which exchanges hellos and
+//! hands the connection to a core. With TLS, [`Handshakes`] runs first. It prioritizes members'
+//! addresses, so that strangers can neither delay nor abort their handshakes.
+//!
+//! Anyone can connect, so every stage is bounded:
 //!
 //! ```text
-//! TLS handshake   5 s    HANDSHAKES_MAX; a further one ends one of the busiest address
+//! TLS handshake   5 s    HANDSHAKES_MAX; beyond that, evicts one from the busiest address
 //! hellos          2 s    GREETING_MAX; likewise
-//! checkpoint      20 s without progress    COPIES_MAX; likewise, of the busiest member
-//! messages        a connection for each core of a member, up to CORES_MAX; a new one ends the old
+//! checkpoint      20 s without progress    COPIES_MAX; likewise, from the busiest member
+//! messages        one connection per peer core, up to CORES_MAX; a new one replaces the old
 //! ```
 
 use std::collections::HashMap;
@@ -31,30 +32,29 @@ use super::socket::{Connection, HANDSHAKE_WITHIN};
 use crate::tls::{self, Handshakes, Priority, Session};
 use crate::turns::Source;
 
-/// Maximum number of connections that exchange hellos.
+/// Maximum number of concurrent hello exchanges.
 const GREETING_MAX: usize = 64;
 
-/// Maximum number of connections on which other members copy the newest checkpoint. Each needs one.
+/// Maximum number of concurrent checkpoint transfers. A peer needs only one.
 const COPIES_MAX: usize = 16;
 
-/// Maximum number of cores of another member.
+/// Maximum number of cores a peer may have.
 const CORES_MAX: u16 = 1024;
 
-/// Maximum number of connections whose TLS handshakes have not ended.
+/// Maximum number of concurrent TLS handshakes.
 const HANDSHAKES_MAX: usize = 512;
 
-/// Time until the next attempt to accept, when the process is out of descriptors, memory or
-/// threads.
+/// Delay before accepting again after running out of file descriptors, memory or threads.
 const EXHAUSTED_WAIT: Duration = Duration::from_millis(100);
 
-/// Stands for the id of a member that has not sent its hello yet.
+/// Placeholder member ID until the hello has arrived.
 const UNKNOWN: u64 = 0;
 
-/// Maximum number of entries in [`Listening::last_errors`]. When it is reached, all are removed.
+/// [`Listening::last_errors`] is cleared when it reaches this size.
 const LAST_ERRORS_MAX: usize = 1000;
 
-/// Most descriptors that the connections at `listeners` need before they are given to a core. A
-/// connection with a thread needs two, and one for each file of a checkpoint.
+/// Upper bound on the file descriptors used by connections not yet handed to a core. A connection
+/// with a thread needs two, plus one for an open checkpoint file.
 pub(super) fn files_max(listeners: &[Listener]) -> usize {
     if listeners.is_empty() {
         return 0;
@@ -63,37 +63,35 @@ pub(super) fn files_max(listeners: &[Listener]) -> usize {
     secure * HANDSHAKES_MAX + 2 * GREETING_MAX + 3 * COPIES_MAX
 }
 
-/// A socket to which other members connect.
+/// A socket that accepts peer connections.
 #[derive(Debug)]
 pub struct Listener {
-    /// The socket. It listens already.
+    /// Already bound and listening.
     pub socket: TcpListener,
-    /// The certificate of this member, and which certificates it accepts. `None` without TLS.
+    /// `None` for plaintext.
     pub tls: Option<tls::Server>,
 }
 
-/// The state that is shared by the threads that accept connections.
+/// State shared by the accept threads.
 #[derive(Debug)]
 pub(super) struct Listening {
     own: Hello,
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
     sockets: Vec<TcpListener>,
-    /// Used for members that ask for the newest checkpoint.
     checkpoints: Arc<dyn CheckpointSource>,
     is_closed: AtomicBool,
     greeting: Arc<Served<Source>>,
-    /// By the id of the member that copies the checkpoint.
+    /// Checkpoint transfers, by requesting member ID.
     copies: Arc<Served<u64>>,
-    /// The newest session of each member.
+    /// The latest session of each peer.
     sessions: Mutex<HashMap<u64, u64>>,
-    /// By address and member, the error that was logged last. The same error is not logged again.
+    /// The last error logged per address and member, to suppress duplicates.
     last_errors: Mutex<HashMap<(IpAddr, u64), String>>,
 }
 
 impl Listening {
-    /// # Errors
-    /// A thread cannot be started.
+    /// Spawns the accept threads.
     pub(super) fn start(
         own: Hello,
         list: &Arc<MemberList>,
@@ -125,25 +123,25 @@ impl Listening {
         Ok(listening)
     }
 
-    /// Refuses connections from now on, so that the other members notice that this one stops.
+    /// Stops listening, so that peers notice this member is shutting down.
     pub(super) fn close(&self) {
         if !self.is_closed.swap(true, SeqCst) {
             for socket in &self.sockets {
-                // SAFETY: the descriptor is open. On a listening socket, this also ends a waiting
-                // `accept`.
+                // SAFETY: the descriptor is open. On a listening socket, this also interrupts a
+                // blocked `accept`.
                 unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RD) };
             }
         }
     }
 
-    /// Accepts connections until the socket is closed. Then it also ends the unfinished handshakes.
+    /// Accepts connections until the socket is closed, which also aborts pending handshakes.
     fn accept(self: &Arc<Listening>, number: usize, handshakes: Option<&Handshakes>) {
         loop {
             let accepted = self.sockets[number].accept();
             if self.is_closed.load(SeqCst) {
                 return;
             }
-            // A socket for both families reports an IPv4 member as `::ffff:10.0.0.1`.
+            // A dual-stack socket reports an IPv4 peer as `::ffff:10.0.0.1`.
             let canonical =
                 |from: SocketAddr| SocketAddr::new(from.ip().to_canonical(), from.port());
             let accepted = accepted.map(|(socket, from)| (socket, canonical(from)));
@@ -196,8 +194,7 @@ impl Listening {
         thread::Builder::new().name("greet-peer".into()).spawn(greet).map(drop)
     }
 
-    /// Exchanges hellos and gives the connection to a core. Sets `member` to the id of the other
-    /// side.
+    /// Exchanges hellos and hands the connection to a core. Sets `member` to the peer's ID.
     fn greet(
         &self,
         socket: TcpStream,
@@ -235,12 +232,12 @@ impl Listening {
             return Err(Error::NotAHello);
         }
         connection.prepare_for_core()?;
-        // From now on, the connection must not be shut down to make place for others.
+        // From here on, the connection must not be evicted to make room for others.
         drop(place);
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         let known = sessions.insert(theirs.from, theirs.session);
         if known.is_some_and(|session| session != theirs.session) {
-            // The member has restarted. Requests that were sent to it before are lost.
+            // The peer has restarted, so requests sent to it earlier are lost.
             self.events.disconnected(theirs.from);
         }
         self.events.accepted(theirs.from, theirs.core, connection);
@@ -258,14 +255,14 @@ impl Listening {
         if let Error::Io(error) = &error
             && !is_refusal(error)
         {
-            // Not a warning, because port scans and health checks end like this.
-            tracing::debug!(%address, %error, "a connection ended before its hello");
+            // Not a warning, because port scans and health checks look like this.
+            tracing::debug!(%address, %error, "a connection closed before its hello");
             return;
         }
         let text = error.to_string();
         if last_errors.get(&from) != Some(&text) {
             let peer = format!("{member:016x}");
-            tracing::warn!(%address, peer, error = text, "refused a connection from a member");
+            tracing::warn!(%address, peer, error = text, "rejected a connection from a member");
             if last_errors.len() >= LAST_ERRORS_MAX {
                 last_errors.clear();
             }
@@ -278,8 +275,7 @@ fn warn_of_exhaustion(error: &io::Error) {
     tracing::warn!(%error, "cannot accept a connection from a member");
 }
 
-/// Whether TLS has refused the other side, for example because of its certificate. All other errors
-/// are errors of the socket.
+/// Whether TLS rejected the peer, for example for its certificate, as opposed to a socket error.
 fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::Other)
 }

@@ -1,15 +1,17 @@
-//! The newest list of members that this member knows, and their addresses, for the threads that make and accept
-//! connections.
+//! The latest known membership and the members' addresses, shared with the connector and accept
+//! threads.
 //!
-//! A member that was away must accept a leader that was added meanwhile, and find one that has moved. So after the
-//! hellos, the side with the newer membership sends it, also if the connection is rejected as that of an unknown member:
+//! A member that was offline must accept a leader that was added in the meantime, and find one that
+//! has moved. So after the hellos, the side with the newer membership sends it, even if the
+//! connection is rejected with "unknown member":
 //!
 //! ```text
 //! new leader    hello, version 7 ─▶              ─▶ membership 7           retries ─▶ accepted
 //! was away              unknown member, version 4 ─┘      the engine adopts it
 //! ```
 //!
-//! It is framed like the response in [`join`](super::join), and is empty if the other side must not have it.
+//! The membership is framed like the [`join`](super::join) response, and is empty if the peer may
+//! not see it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,19 +28,18 @@ use crate::engine::PeerMessage;
 use crate::redo::Configuration;
 use crate::release::Release;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct MemberList {
     list: Mutex<Configuration>,
-    /// The number of the release that is the version of the cluster.
+    /// The cluster version, as a release number.
     version: AtomicU16,
-    /// The addresses to which the URLs of other members were resolved, the newest last.
+    /// The addresses that each peer's URLs resolved to, most recent last.
     addresses: Mutex<BTreeMap<u64, Vec<IpAddr>>>,
-    /// A membership that was received after the hellos, with its sender.
+    /// A membership received after the hellos, with its sender.
     received: Mutex<Option<(u64, Arc<Configuration>)>>,
 }
 
-/// Most addresses that are known of a member.
+/// Maximum number of addresses remembered per member.
 const ADDRESSES_MAX: usize = 16;
 
 impl MemberList {
@@ -60,7 +61,6 @@ impl MemberList {
         self.version.store(version.number(), SeqCst);
     }
 
-    /// Adds addresses of a member.
     pub(super) fn add_addresses(&self, member: u64, addresses: &[SocketAddr]) {
         let mut known = self.addresses();
         let known = known.entry(member).or_default();
@@ -80,15 +80,15 @@ impl MemberList {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends or receives the newer membership, after the hellos of a core's connection that was accepted, or rejected as
-    /// that of an unknown member.
+    /// Sends or receives the newer membership after the hellos. Only for core connections that were
+    /// accepted, or rejected with "unknown member".
     pub(super) fn exchange(
         &self,
         connection: &mut Connection,
         own: &Hello,
         theirs: &Hello,
     ) -> io::Result<()> {
-        // A removed member exits only when another one says so, even if it has the same membership.
+        // A removed member exits only when a peer tells it to, even if their memberships are equal.
         let sends = |from: &Hello, to: &Hello| {
             from.list > to.list || from.list == to.list && from.is_unknown_member()
         };
@@ -96,7 +96,7 @@ impl MemberList {
             let list = self.get().clone();
             let may_share = cluster::may_share(&list, theirs.from, theirs.marks);
             let bytes = if may_share { join::encode(own, &list) } else { Vec::new() };
-            // The connection must not depend on the size of the membership.
+            // An oversized membership must not break the connection.
             let fits = bytes.len() <= join::ANSWER_BYTES_MAX as usize;
             return join::write_framed(connection, if fits { &bytes } else { &[] });
         }
@@ -118,8 +118,8 @@ impl MemberList {
         Ok(())
     }
 
-    /// Gives the engine the membership that was received last. A leader ignores it, so it is repeated at each call until
-    /// the engine has it: a stale leader needs it after it has stepped down.
+    /// Offers the last received membership to the engine, on every call until the engine adopts it.
+    /// A leader ignores it, but a stale leader needs it after stepping down.
     pub(super) fn offer_received(&self, events: &EventQueues) {
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((from, list)) = received.take() else { return };
@@ -129,8 +129,8 @@ impl MemberList {
         events.give(0, Event::Members(from, list));
     }
 
-    /// Tells the engine the release of a member, and its mark if the list does not have it. If this member leads, it logs a
-    /// list with that mark. `checked` is what this member has decided about the connection.
+    /// Reports the peer's release to the engine, and its directory ID if the membership lacks it. A
+    /// leader then logs a membership with that ID. `checked` is our verdict on the connection.
     pub(super) fn tell(&self, theirs: &Hello, checked: Result<(), Refusal>, events: &EventQueues) {
         if checked.is_ok() {
             events.give(0, Event::Release(theirs.from, Release::from_number(theirs.newest)));

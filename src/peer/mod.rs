@@ -1,28 +1,28 @@
-//! The connections between the members of a cluster. They use TCP, with TLS for `https://` URLs,
-//! and carry the messages that the engines of the members send to each other.
+//! The peer transport: TCP connections (TLS for `https://` URLs) that carry engine messages between
+//! members.
 //!
 //! ```text
 //! core 0 ─ links ─ outgoing ══ frames ══▶ incoming ─ links ─ core 0
 //! core 1 ─ links ─ outgoing ══ frames ══▶ incoming ─ links ─ core 1 …    and the same in the other direction
 //!
-//! codec                messages as bytes
-//! frame                the messages of a turn, with a checksum
-//! hello                who the two members are, and whether they belong to the same cluster
-//! socket               socket options, TLS, and the exchange of hellos
-//! connect, listen      threads that make connections, and threads that accept them
-//! served               limits the connections that have threads
-//! join                 how a process that joins a cluster learns the configuration
-//! checkpoint           how a member copies the checkpoint of another one
-//! member_list          who is a member, for these threads
+//! codec                message encoding
+//! frame                one turn's messages, checksummed
+//! hello                the handshake: identities and cluster checks
+//! socket               socket options, TLS, and the hello exchange
+//! connect, listen      threads that dial and accept connections
+//! served               limits the connections that occupy a thread
+//! join                 fetches the membership when joining a cluster
+//! checkpoint           copies another member's checkpoint
+//! member_list          the membership, shared with these threads
 //! events               events from these threads to the cores
 //! links                all connections of a core
 //! outgoing, incoming   one connection of a core
 //! ```
 //!
-//! Each core has its own connection to each other member, and is the only one that sends on it. A
-//! message arrives once, complete and in order, or not at all. When a connection ends, every core
-//! is told, because any core may wait for an answer that is lost. This module does not know what
-//! the messages mean.
+//! Each core has its own connection to each other member, and is the only sender on it. Messages
+//! arrive whole, in order and at most once. When a connection closes, every core is notified,
+//! because any of them may be waiting for a lost response. Message contents are opaque to this
+//! module.
 
 mod checkpoint;
 mod codec;
@@ -57,21 +57,17 @@ pub use join::{Found, ask};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 
-/// Most descriptors that this module needs if there are `others` other members, each with as many
-/// `cores` as this one.
+/// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each.
 #[must_use]
 pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
     listen::files_max(listeners) + 2 * usize::from(cores) * others
 }
 
-/// Starts the threads that connect this member to the others, and those that accept connections on
-/// `listeners`. Returns one [`LinksSetup`] for each core.
+/// Starts the threads that dial the other members and accept connections on `listeners`. Returns
+/// one [`LinksSetup`] per core.
 ///
-/// `session` must differ after each start of the member. `tls` is used for connections to
-/// `https://` URLs.
-///
-/// # Errors
-/// A thread cannot be started.
+/// `session` must be different on every startup. `tls` is used for `https://` URLs. Fails if a
+/// thread cannot be spawned.
 pub fn start(
     members: &Members,
     (cores, lanes): (u16, u16),

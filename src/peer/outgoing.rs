@@ -1,24 +1,24 @@
-//! Sends the messages of a core to one other member. The messages are collected in frames, in a
-//! buffer from which they are written to the socket.
+//! The sending side of a core's connection to one peer. Messages are batched into frames and
+//! buffered until the socket accepts them.
 //!
-//! A member that is slow, stopped or absent gets fewer messages, so that it costs little memory:
+//! To bound memory, messages to a slow, stalled or unreachable peer are shed:
 //!
 //! ```text
-//! unsent bytes             log entries    answers    requests    all others
+//! unsent bytes             log entries    responses  requests    all others
 //! up to UNSENT_BYTES_MAX   sent           sent       sent        sent
 //! up to ASKED_BYTES_MAX    dropped        sent       sent        sent
-//! up to STUCK_BYTES_MAX    dropped        sent       refused     dropped
-//! more                     the connection ends, and all that was not sent is dropped
+//! up to STUCK_BYTES_MAX    dropped        sent       rejected    dropped
+//! more                     the connection is closed, and everything unsent is dropped
 //!
 //! without a connection     dropped        wait       wait        dropped
 //! up to ASKED_BYTES_MAX
-//! more                     dropped        dropped    refused     dropped
+//! more                     dropped        dropped    rejected    dropped
 //! ```
 //!
-//! The largest unsent message does not count against `ASKED_BYTES_MAX` and `STUCK_BYTES_MAX`, because it can
-//! exceed them by itself.
+//! The largest unsent message does not count against `REQUEST_BACKLOG_BYTES_MAX` and `STUCK_BYTES_MAX`,
+//! because it can exceed them by itself.
 //!
-//! The engine sends again what was dropped.
+//! The engine resends dropped messages.
 
 use std::io::{self, Write as _};
 use std::net::TcpStream;
@@ -41,70 +41,69 @@ use crate::runtime::Stream;
 use crate::tls::Session;
 use crate::txn::Refusal;
 
-/// A frame that exceeds this size takes no more messages, so that the receiver can begin to process
-/// it.
+/// A frame is closed once it exceeds this size, so that the receiver can start processing it.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// Longer messages are not sent. The longest ones are log entries: the records of a turn, and one
-/// that writes up to [`REQUEST_BYTES_MAX`](crate::sizes::REQUEST_BYTES_MAX).
+/// Larger messages are not sent. The largest are log entries: a turn's records, plus one that
+/// writes up to [`REQUEST_BYTES_MAX`](crate::sizes::REQUEST_BYTES_MAX).
 const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
 
-/// In place of a longer answer, an error is sent. Only lists of leases, and of the keys of a lease,
-/// can be longer.
+/// A larger response is replaced by an error. Only lists of leases or of a lease's keys can exceed
+/// this.
 pub(super) const ANSWER_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
 
-/// With this many unsent bytes, the member counts as slow, and gets no more log entries.
+/// With this much unsent, the peer is considered slow and is sent no more log entries.
 const UNSENT_BYTES_MAX: usize = 8 << 20;
 
-/// With this many unsent bytes, it gets no more requests. It is more than the clients of one core can write at a time,
-/// because they reserve memory for long requests. So a client that writes much does not cause those of others to be
-/// refused. Small in tests.
-const ASKED_BYTES_MAX: usize = if cfg!(test) { UNSENT_BYTES_MAX } else { 96 << 20 };
+/// With this much unsent, the peer is sent no more requests. One core's clients cannot have this
+/// much in flight, because large requests reserve memory, so a heavy writer cannot get other
+/// clients' requests rejected. Small in tests.
+const REQUEST_BACKLOG_BYTES_MAX: usize = if cfg!(test) { UNSENT_BYTES_MAX } else { 96 << 20 };
 
-/// With this many unsent bytes, the connection ends. Only answers can be so many. It is more than
-/// the clients of one core can wait for, because they reserve memory for answers before they ask.
-/// Small in tests.
+/// With this much unsent, the connection is closed. Only responses can get this far, and one core's
+/// clients cannot await this much, because they reserve response memory up front. Small in tests.
 const STUCK_BYTES_MAX: usize = if cfg!(test) { 24 << 20 } else { 384 << 20 };
 
-/// What a waiting message needs besides its encoding.
-const WAITING_BYTES: usize = 64;
+/// Memory overhead of a queued message, on top of its encoding.
+const QUEUED_OVERHEAD_BYTES: usize = 64;
 
 /// An empty buffer with a larger capacity than this is freed.
 const SPARE_BYTES_MAX: usize = 2 * FRAME_BYTES;
 
-/// The connection on which a core sends messages to another member.
 pub(super) struct Outgoing {
     pub(super) member: u64,
     /// See [`Links::set_version`](super::Links::set_version).
     pub(super) version: Release,
     pub(super) counts: Arc<metrics::Peer>,
-    /// To the thread that connects.
+    /// Channel to the connector thread.
     noticed: Sender<Noticed>,
     socket: Option<Socket>,
-    /// Requests and answers that wait for a connection, and their size.
+    /// Requests and responses queued until there is a connection.
     waiting: Vec<Waiting>,
     waiting_bytes: usize,
-    /// Frames. Those before `sealed` are ready for the socket, and encrypted if there is TLS.
+    /// Encoded frames. Those before `sealed` are ready for the socket, and encrypted if TLS is in
+    /// use.
     out: Vec<u8>,
     sealed: usize,
     sent: usize,
-    /// The size of the largest message since `out` was last empty; 0 if none was above [`UNSENT_BYTES_MAX`].
+    /// The size of the largest message since `out` was last empty; 0 if none was above
+    /// [`UNSENT_BYTES_MAX`].
     largest_bytes: usize,
-    /// The offset of the last frame, as long as it takes messages.
+    /// The offset of the last frame, while it still accepts messages.
     open: Option<usize>,
-    /// The number of the newest ping, and when it was sent, if it has no answer.
+    /// The latest ping's number and, until its pong arrives, its send time.
     ping: (u64, Option<Instant>),
 }
 
-/// A request or an answer, encoded.
+/// An encoded request or response.
 struct Waiting {
-    /// Identifies a request.
+    /// Set for requests.
     asker: Option<Asker>,
     message: Vec<u8>,
 }
 
-/// A socket with two handles. `stream` belongs to the executor, which reports when the socket can
-/// be written again or has ended. `direct` writes without the executor.
+/// A socket with two handles. `stream` is registered with the executor, which reports when it
+/// becomes writable or closes. `direct` writes without involving the executor.
 struct Socket {
     stream: Stream,
     direct: TcpStream,
@@ -141,7 +140,7 @@ impl Outgoing {
         self.out.len() - self.sent
     }
 
-    /// Starts to use a new connection, and sends the messages that waited for it.
+    /// Switches to a new connection and sends the queued messages.
     pub(super) fn connect(&mut self, connection: Connection) -> io::Result<()> {
         let Connection { tcp, session, .. } = connection;
         let direct = tcp.try_clone()?;
@@ -158,23 +157,23 @@ impl Outgoing {
         self.flush()
     }
 
-    /// Called when the connection has ended. Asks for another one. Messages that were already
-    /// written may have arrived, so they are never sent again.
+    /// Drops the closed connection and requests a new one. Messages already written may have
+    /// arrived, so they are never resent.
     pub(super) fn disconnect(&mut self, core: u16) {
         if self.socket.take().is_some() {
             self.counts.disconnected.add(1);
         }
         self.counts.is_connected.set(0);
         self.forget();
-        // This fails if the thread that connects has ended: the member was removed, or the process
-        // ends.
+        // This fails only if the connector thread has stopped, because the peer was removed or the
+        // process is exiting.
         let _ = self.noticed.send(Noticed::Ended(core));
     }
 
-    /// Called when the other member has connected to this one. Connects to it at once, if that has failed before.
+    /// Called when the peer has connected to us. If we are disconnected, dials it immediately.
     pub(super) fn is_there(&self) {
         if !self.is_connected() {
-            // As above.
+            // See `disconnect`.
             let _ = self.noticed.send(Noticed::IsThere);
         }
     }
@@ -185,8 +184,7 @@ impl Outgoing {
         self.ping.1 = None;
     }
 
-    /// Called when a connection has ended or cannot be made. Returns the requests that wait for a
-    /// connection.
+    /// Removes and returns the queued requests, after a connection closed or could not be opened.
     pub(super) fn take_waiting_requests(&mut self) -> Vec<Unsent> {
         let mut unsent = Vec::new();
         let bytes = &mut self.waiting_bytes;
@@ -194,15 +192,15 @@ impl Outgoing {
             if let Some(asker) = asker {
                 // The request was not executed, so the engine can send it to the next leader.
                 unsent.push((*asker, Error::NoLeader));
-                *bytes -= message.len() + WAITING_BYTES;
+                *bytes -= message.len() + QUEUED_OVERHEAD_BYTES;
             }
             asker.is_none()
         });
         unsent
     }
 
-    /// Adds a message to those that are sent at the end of the turn. Returns it if it is a request
-    /// that cannot be sent.
+    /// Buffers a message until the end of the turn. Returns the message if it is a request that
+    /// cannot be sent.
     pub(super) fn push(&mut self, message: PeerMessage) -> Option<Unsent> {
         let asker = match &message {
             PeerMessage::Forward { asker, .. } => Some(*asker),
@@ -215,27 +213,27 @@ impl Outgoing {
         asker.map(|asker| (asker, Error::TooManyRequests))
     }
 
-    /// Returns whether the message will be sent; see the module's documentation.
+    /// Returns whether the message will be sent. See the table in the module documentation.
     fn try_push(&mut self, message: PeerMessage) -> bool {
         if !self.is_connected() {
             return self.wait(&message);
         }
         if self.unsent_bytes() >= UNSENT_BYTES_MAX {
-            // All these bytes may be from this turn, and the socket may have space. If the
-            // connection has ended, the flush at the end of the turn fails, too.
+            // The backlog may all be from this turn, with room in the socket. An error can be
+            // ignored, since the flush at the end of the turn will fail too.
             let _ = self.flush();
         }
         let unsent_bytes_max = match &message {
             PeerMessage::Answered { .. } => usize::MAX,
             PeerMessage::SendEntries { .. } => UNSENT_BYTES_MAX,
             PeerMessage::Raft(_, message) if !message.entries.is_empty() => UNSENT_BYTES_MAX,
-            _ => ASKED_BYTES_MAX + self.largest_bytes,
+            _ => REQUEST_BACKLOG_BYTES_MAX + self.largest_bytes,
         };
         match message {
             _ if self.unsent_bytes() >= unsent_bytes_max => false,
             PeerMessage::SendEntries { lane, term, mut previous, mut entries, last } => {
-                // These can be all entries that this member keeps of the lane, so they are sent in
-                // parts. Each part is a valid answer.
+                // This can be the lane's entire retained log, so split it into parts that are each
+                // a valid response.
                 let version = self.version;
                 let mut send = |previous, entries| {
                     let part = PeerMessage::SendEntries { lane, term, previous, entries, last };
@@ -256,26 +254,26 @@ impl Outgoing {
         }
     }
 
-    /// Keeps a request or an answer until there is a connection. Returns whether it does.
+    /// Queues a request or response until there is a connection. Returns whether it was queued.
     fn wait(&mut self, message: &PeerMessage) -> bool {
         let asker = match message {
             PeerMessage::Forward { asker, .. } => Some(*asker),
             PeerMessage::Answered { .. } => None,
             _ => return false,
         };
-        if self.waiting_bytes >= ASKED_BYTES_MAX {
+        if self.waiting_bytes >= REQUEST_BACKLOG_BYTES_MAX {
             return false;
         }
         let mut encoded = Vec::new();
         let can_be_sent = encode(&mut encoded, message, self.version);
         if can_be_sent {
-            self.waiting_bytes += encoded.len() + WAITING_BYTES;
+            self.waiting_bytes += encoded.len() + QUEUED_OVERHEAD_BYTES;
             self.waiting.push(Waiting { asker, message: encoded });
         }
         can_be_sent
     }
 
-    /// Measures the time until the other member answers, from now on.
+    /// Starts a round-trip time measurement.
     pub(super) fn ping(&mut self) {
         if self.is_connected() {
             let number = self.ping.0 + 1;
@@ -284,7 +282,7 @@ impl Outgoing {
         }
     }
 
-    /// The other member has answered a ping.
+    /// Handles a pong.
     pub(super) fn ponged(&mut self, number: u64) {
         if number == self.ping.0
             && let Some(sent) = self.ping.1.take()
@@ -293,7 +291,7 @@ impl Outgoing {
         }
     }
 
-    /// Adds a message to the last frame. `encode` returns whether it can be sent.
+    /// Appends a message to the open frame. `encode` returns whether it can be sent.
     fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
         let open = *self.open.get_or_insert_with(|| frame::begin(&mut self.out));
         let from = self.out.len();
@@ -313,10 +311,8 @@ impl Outgoing {
         }
     }
 
-    /// Writes as much as the socket accepts without blocking.
-    ///
-    /// # Errors
-    /// The connection has ended, or must end because the other member does not read.
+    /// Writes as much as the socket accepts without blocking. Fails if the connection has closed,
+    /// or must be closed because the peer is not reading.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.end_frame();
         let Some(Socket { direct, session, .. }) = &mut self.socket else { return Ok(()) };
@@ -361,11 +357,8 @@ impl Outgoing {
         }
     }
 
-    /// Continues to send when the socket accepts more. The task of `cx` is woken for that, and when
-    /// the connection ends.
-    ///
-    /// # Errors
-    /// The connection has ended.
+    /// Resumes sending when the socket becomes writable. Fails if the connection has closed. Either
+    /// event wakes `cx`.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Some(socket) = &mut self.socket else { return Ok(()) };
         while self.sent < self.sealed {
@@ -387,8 +380,8 @@ impl Outgoing {
 }
 
 impl Socket {
-    /// Ready with the reason when the connection has ended. The other side sends nothing on this
-    /// connection except records of TLS itself. Anything else that can be read means the end.
+    /// Ready with the reason once the connection has closed. The peer sends only TLS control
+    /// records in this direction, so reading anything else counts as a close.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let mut received = [0; 128];
         loop {
@@ -409,8 +402,8 @@ impl Socket {
     }
 }
 
-/// Appends a message, or an error in place of an answer that is too long. Returns whether the message
-/// can be sent; otherwise it was not appended.
+/// Appends a message, replacing an oversized response with an error. Returns false, and appends
+/// nothing, if the message cannot be sent.
 fn encode(out: &mut Vec<u8>, message: &PeerMessage, version: Release) -> bool {
     let from = out.len();
     codec::encode(out, message, version);
@@ -428,8 +421,7 @@ fn encode(out: &mut Vec<u8>, message: &PeerMessage, version: Release) -> bool {
     true
 }
 
-/// The number of entries for a first part that is about as long as a frame; `None` if all entries
-/// fit into one part.
+/// How many entries fill about one frame, or `None` if they all fit.
 fn first_part(entries: &[Committed]) -> Option<usize> {
     let mut bytes = 0;
     let ends = |entry: &Committed| {

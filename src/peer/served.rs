@@ -1,6 +1,6 @@
-//! Connections that have a thread of their own: a limited number. When there are too many, one of
-//! them ends: the oldest one of the source that has most. So a source that opens many connections,
-//! and sends nothing on them, hardly affects the others.
+//! Limits the connections that occupy a thread. At the limit, the oldest connection of the source
+//! with the most connections is closed, so a source that opens many idle connections barely affects
+//! others.
 
 use std::cmp::Reverse;
 use std::io;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::turns::Turns;
 
-/// See the module's documentation. `S` identifies a source.
+/// The open connections, grouped by source `S`.
 #[derive(Debug)]
 pub(super) struct Served<S> {
     max: usize,
@@ -22,7 +22,7 @@ struct Open<S> {
     connections: Turns<S, Reverse<u64>, TcpStream>,
 }
 
-/// A connection counts until this is dropped.
+/// A connection counts toward the limit until this guard is dropped.
 #[derive(Debug)]
 pub(super) struct Place<S: Copy + Ord> {
     served: Arc<Served<S>>,
@@ -31,13 +31,12 @@ pub(super) struct Place<S: Copy + Ord> {
 }
 
 impl<S: Copy + Ord> Served<S> {
-    /// For at most `max` connections.
     pub(super) fn new(max: usize) -> Arc<Served<S>> {
         let open = Mutex::new(Open { next: 0, connections: Turns::default() });
         Arc::new(Served { max, open })
     }
 
-    /// Adds a connection. If there are too many now, shuts one down, so that its thread ends.
+    /// Adds a connection. If that exceeds the limit, shuts one down so that its thread exits.
     pub(super) fn add(self: &Arc<Served<S>>, of: S, socket: &TcpStream) -> io::Result<Place<S>> {
         let socket = socket.try_clone()?;
         let mut open = self.open();
@@ -47,7 +46,7 @@ impl<S: Copy + Ord> Served<S> {
         if open.connections.len() > self.max
             && let Some((_, socket)) = open.connections.take_excess()
         {
-            // This fails if the connection has ended already.
+            // This fails if the connection is already closed.
             let _ = socket.shutdown(Shutdown::Both);
         }
         Ok(Place { served: Arc::clone(self), of, number })
@@ -72,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_too_many_connections_the_oldest_of_the_busiest_source_ends() {
+    fn the_oldest_connection_of_the_busiest_source_is_evicted() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
         let connect = |_| {

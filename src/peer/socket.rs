@@ -1,5 +1,5 @@
-//! Connections between members as long as they belong to a thread: socket options, TLS, and the
-//! exchange of hellos. Reads and writes block here. Later, most connections are given to a core.
+//! Blocking peer connections: socket options, TLS and the hello exchange. Most are handed to a core
+//! afterwards.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -10,23 +10,20 @@ use super::hello::{Error, HELLO_BYTES, HELLO_WITHIN, Hello};
 use crate::config::tls::Tls;
 use crate::tls::{self, Session};
 
-/// Time limit for a TLS handshake.
+/// Timeout for a TLS handshake.
 pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Milliseconds after which the kernel ends a connection whose other side does not acknowledge data
-/// or answer probes.
-const SILENCE_MS: libc::c_int = 5_000;
+/// The kernel closes a connection if data or keepalive probes go unacknowledged for this long.
+const USER_TIMEOUT_MS: libc::c_int = 5_000;
 
-/// Idle seconds before the kernel sends a probe (TCP keepalive), and seconds between two probes.
-const PROBE_S: libc::c_int = 5;
+/// TCP keepalive idle time and probe interval.
+const KEEPALIVE_S: libc::c_int = 5;
 
-/// A connection with another member.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) tcp: TcpStream,
-    /// The TLS session, if the connection uses TLS.
     pub(super) session: Option<Box<Session>>,
-    /// When all reads and writes must have ended. `None` if only the timeouts of the socket apply.
+    /// Deadline for all reads and writes. If `None`, only the socket's timeouts apply.
     deadline: Option<Instant>,
 }
 
@@ -35,15 +32,15 @@ impl Connection {
     pub(super) fn new(tcp: TcpStream, session: Option<Box<Session>>) -> io::Result<Connection> {
         tcp.set_nodelay(true)?;
         set(&tcp, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
-        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, PROBE_S)?;
-        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, PROBE_S)?;
+        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, KEEPALIVE_S)?;
+        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, KEEPALIVE_S)?;
         // This option overrides the limit for the number of probes.
-        set(&tcp, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, SILENCE_MS)?;
+        set(&tcp, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS)?;
         Ok(Connection { tcp, session, deadline: Some(Instant::now() + HELLO_WITHIN) })
     }
 
-    /// Does the TLS handshake with the accepting member, whose URL names `host`. The files of `tls`
-    /// are read again for each connection.
+    /// Performs the client side of the TLS handshake with `host`. The files of `tls` are reloaded
+    /// for every connection.
     pub(super) fn secure(&mut self, tls: &Tls, host: &str) -> Result<(), Error> {
         let config = tls::member(tls)?;
         let deadline = Some(Instant::now() + HANDSHAKE_WITHIN);
@@ -62,14 +59,14 @@ impl Connection {
         Hello::decode(&bytes)
     }
 
-    /// From now on, each read and each write may take as long as `silence`.
+    /// Replaces the deadline with a timeout of `silence` for each read and write.
     pub(super) fn allow_silence(&mut self, silence: Duration) -> io::Result<()> {
         self.deadline = None;
         self.tcp.set_read_timeout(Some(silence))?;
         self.tcp.set_write_timeout(Some(silence))
     }
 
-    /// Prepares the connection for a core.
+    /// Makes the socket non-blocking, for use by a core.
     pub(super) fn prepare_for_core(&self) -> io::Result<()> {
         self.tcp.set_read_timeout(None)?;
         self.tcp.set_write_timeout(None)?;

@@ -1,5 +1,4 @@
-//! Tests with members that exchange messages over loopback sockets, and with peers that violate the
-//! protocol.
+//! Tests of members talking over loopback sockets, including peers that violate the protocol.
 
 mod secure;
 
@@ -116,7 +115,7 @@ fn listener() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// The members 1, 2 … at these URLs, as member `own_id` knows them.
+/// Members 1, 2, … at `urls`, as seen by member `own_id`.
 fn members(own_id: u64, urls: &[&String]) -> Members {
     let member = |(id, url): (u64, &&String)| pb::Member {
         id,
@@ -147,7 +146,7 @@ fn shown(from: u64, messages: impl IntoIterator<Item = PeerMessage>) -> Vec<Stri
     messages.into_iter().map(|message| format!("{from}: {message:?}")).collect()
 }
 
-/// The answer to a request, with this many bytes.
+/// A response with a payload of `bytes` bytes.
 fn answered(id: u64, bytes: usize) -> PeerMessage {
     let PeerMessage::Forward { asker, .. } = forward(id) else { unreachable!() };
     let reply = Reply::TimeToLive { ttl_s: 1, granted_s: 1, keys: vec![vec![7; bytes].into()] };
@@ -159,7 +158,7 @@ async fn connected(one: &mut Side, two: &mut Side) {
     until([one, two], |[one, two]| one.is_connected() && two.is_connected()).await;
 }
 
-/// Two connected members, the first one with so many cores, the second one with one core.
+/// Two connected members: the first with `cores` cores, the second with one.
 async fn pair(cores: u16) -> (Side, Side) {
     let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
     let urls = [&url_1, &url_2];
@@ -169,8 +168,7 @@ async fn pair(cores: u16) -> (Side, Side) {
     (one, two)
 }
 
-/// Sends many messages from one member to the other one and one message back, and checks that they arrive once and in
-/// order.
+/// Sends many messages one way and one back, and checks that each arrives once and in order.
 async fn talk(one: &mut Side, two: &mut Side) {
     for term in 0..300 {
         one.send(0, 2, [lacks(term), forward(term)]);
@@ -196,7 +194,7 @@ fn messages_arrive_once_whole_and_in_order() {
         one.send(0, 2, []);
         let counts = one.links[0].counts().remove(0);
         let has_answered = || counts.round_trip.count() == 1;
-        // The answer to the ping is sent with the other messages of a turn.
+        // The pong goes out with the turn's other messages.
         until([&mut one, &mut two], |[_, two]| two.unsent_bytes() > 0).await;
         two.send(0, 1, []);
         until([&mut one, &mut two], |_| has_answered()).await;
@@ -206,7 +204,7 @@ fn messages_arrive_once_whole_and_in_order() {
 }
 
 #[test]
-fn all_that_is_kept_of_a_lane_goes_in_parts_that_follow_each_other() {
+fn a_large_batch_of_entries_is_sent_in_consecutive_parts() {
     run(async {
         let (mut one, mut two) = pair(1).await;
         let entry = |index| Committed { index, term: 4, data: Bytes::from(vec![7; 700_000]) };
@@ -243,7 +241,7 @@ fn all_that_is_kept_of_a_lane_goes_in_parts_that_follow_each_other() {
 }
 
 #[test]
-fn a_member_that_ends_is_missed_at_once_and_found_again() {
+fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
@@ -253,8 +251,7 @@ fn a_member_that_ends_is_missed_at_once_and_found_again() {
         connected(&mut one, &mut two).await;
         drop(two);
         until([&mut one], |[one]| one.has_lost(2) && !one.is_connected()).await;
-        // Without a connection, the request is answered with an error and the other message is
-        // dropped.
+        // Without a connection, the request fails and the other message is dropped.
         one.send(0, 2, [lacks(1), forward(1)]);
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
         let PeerMessage::Forward { asker, .. } = forward(1) else { unreachable!() };
@@ -270,7 +267,7 @@ fn a_member_that_ends_is_missed_at_once_and_found_again() {
 }
 
 #[test]
-fn a_member_that_joins_is_let_in_and_one_that_is_removed_is_not_looked_for() {
+fn an_added_member_is_accepted_and_a_removed_one_is_not_redialed() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let mut one = Side::start(&members(1, &[&url_1]), 2, 11, listener_1);
@@ -294,9 +291,10 @@ fn a_member_that_joins_is_let_in_and_one_that_is_removed_is_not_looked_for() {
     });
 }
 
-/// Member 1 was away, and cannot reach member 2: that was added meanwhile, or has another address.
+/// Member 1 was offline and cannot reach member 2, which was added or changed its address in the
+/// meantime.
 #[test]
-fn a_member_that_was_away_gets_the_membership_from_one_that_connects() {
+fn a_returning_member_gets_the_membership_from_a_connecting_peer() {
     run(async {
         for has_moved in [false, true] {
             let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
@@ -307,7 +305,7 @@ fn a_member_that_was_away_gets_the_membership_from_one_that_connects() {
             let mut one = Side::start(&old, 1, 11, listener_1);
             let mut two = Side::start(&new, 1, 12, listener_2);
             let list = shown(2, [PeerMessage::Members(Arc::new(new.configuration.clone()))]);
-            // It is repeated, because a member that believes to lead ignores it.
+            // It is offered repeatedly, because a member that believes it is the leader ignores it.
             for _ in 0..2 {
                 one.heard[0].clear();
                 let began = std::time::Instant::now();
@@ -330,12 +328,12 @@ fn greet(url: &str, hello: &Hello) -> (TcpStream, u8) {
     let mut socket = TcpStream::connect(&url["http://".len()..]).expect("it listens");
     socket.write_all(&hello.encode()).expect("sent");
     let mut bytes = [0; HELLO_BYTES];
-    socket.read_exact(&mut bytes).expect("an answer");
-    (socket, Hello::decode(&bytes).expect("sound").verdict)
+    socket.read_exact(&mut bytes).expect("a hello");
+    (socket, Hello::decode(&bytes).expect("valid").verdict)
 }
 
 #[test]
-fn a_connection_that_does_not_belong_here_is_refused_with_the_reason() {
+fn a_mismatched_connection_is_rejected_with_a_reason() {
     run(async {
         let ((listener_1, url_1), (_two, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
@@ -358,7 +356,7 @@ fn a_connection_that_does_not_belong_here_is_refused_with_the_reason() {
 }
 
 #[test]
-fn members_of_different_clusters_do_not_meet() {
+fn members_of_different_clusters_do_not_connect() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
@@ -384,14 +382,14 @@ fn framed() -> Vec<u8> {
 }
 
 #[test]
-fn damaged_and_torn_frames_end_the_connection_and_bring_no_message() {
+fn corrupt_and_truncated_frames_close_the_connection_without_a_message() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
         let mut one = Side::start(&members(1, &urls), 1, 11, listener_1);
         let mut two = Side::start(&members(2, &urls), 1, 12, listener_2);
         connected(&mut one, &mut two).await;
-        // A connection of another core of member 2.
+        // A connection from another core of member 2.
         let hello = Hello { to: 1, core: 7, ..Hello::of(&members(2, &urls), LANES, 12) };
         let (mut whole, _) = greet(&url_1, &hello);
         whole.write_all(&framed()).expect("sent");
@@ -408,13 +406,13 @@ fn damaged_and_torn_frames_end_the_connection_and_bring_no_message() {
             socket.write_all(&bytes).expect("sent");
             socket.shutdown(std::net::Shutdown::Write).expect("connected");
             until([&mut one], |[one]| one.has_lost(2)).await;
-            assert!(one.messages(0).is_empty(), "damage {damage}");
+            assert!(one.messages(0).is_empty(), "corruption {damage}");
         }
     });
 }
 
 #[test]
-fn an_impossible_message_ends_the_connection_and_not_the_member() {
+fn an_invalid_message_closes_only_the_connection() {
     run(async {
         let (mut one, mut two) = pair(1).await;
         let short = Frontier {
@@ -431,7 +429,7 @@ fn an_impossible_message_ends_the_connection_and_not_the_member() {
             until([&mut one, &mut two], |[_, two]| two.has_lost(1)).await;
             assert_eq!(two.messages(0), shown(1, [lacks(1)]));
             two.heard[0].clear();
-            // It connects again.
+            // It reconnects.
             until([&mut one, &mut two], |[one, _]| one.has_lost(2)).await;
             one.heard[0].clear();
         }
@@ -442,7 +440,7 @@ fn an_impossible_message_ends_the_connection_and_not_the_member() {
 }
 
 #[test]
-fn a_member_that_does_not_read_costs_no_more_than_a_bound() {
+fn memory_is_bounded_for_a_peer_that_does_not_read() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
@@ -450,7 +448,7 @@ fn a_member_that_does_not_read_costs_no_more_than_a_bound() {
         let (mut socket, _) = listener_2.accept().expect("it connects");
         let mut bytes = [0; HELLO_BYTES];
         socket.read_exact(&mut bytes).expect("a hello");
-        let theirs = Hello::decode(&bytes).expect("sound");
+        let theirs = Hello::decode(&bytes).expect("valid");
         assert_eq!((theirs.from, theirs.to, theirs.session), (1, 2, 11));
         socket.write_all(&Hello::of(&members(2, &urls), LANES, 12).encode()).expect("sent");
         until([&mut one], |[one]| one.is_connected()).await;
@@ -471,12 +469,12 @@ fn a_member_that_does_not_read_costs_no_more_than_a_bound() {
         let PeerMessage::Forward { asker, .. } = forward(1) else { unreachable!() };
         let answer = Err(Error::TooManyRequests);
         assert_eq!(one.messages(0), shown(2, [PeerMessage::Answered { asker, answer }]));
-        // The other member reads again.
+        // The peer resumes reading.
         let mut reader = socket.try_clone().expect("a descriptor");
         let reading = std::thread::spawn(move || reader.read_exact(&mut vec![0; 8 << 20]));
         until([&mut one], |[one]| one.unsent_bytes() < 1 << 20).await;
-        reading.join().expect("it ends").expect("it has read");
-        // Answers are sent to a slow member. But if it reads none, its connection ends.
+        reading.join().expect("no panic").expect("it has read");
+        // A slow peer still gets responses, but its connection is closed if it reads none.
         for id in 0..10 {
             one.send(0, 2, [answered(id, ANSWER_BYTES_MAX - 100)]);
             assert!(one.unsent_bytes() <= 4 * ANSWER_BYTES_MAX);
@@ -487,7 +485,7 @@ fn a_member_that_does_not_read_costs_no_more_than_a_bound() {
 }
 
 #[test]
-fn an_absent_member_costs_no_more_than_a_bound() {
+fn memory_is_bounded_for_an_unreachable_peer() {
     run(async {
         let ((listener_1, url_1), (_silent, url_2)) = (listener(), listener());
         let mut one = Side::start(&members(1, &[&url_1, &url_2]), 1, 11, listener_1);
@@ -501,7 +499,7 @@ fn an_absent_member_costs_no_more_than_a_bound() {
             let text = format!("answer: Err({error:?})");
             one.messages(0).iter().filter(|message| message.contains(&text)).count()
         };
-        // The others are returned when the attempt to connect has failed.
+        // The rest are returned when the connection attempt fails.
         until([&mut one], |[one]| one.messages(0).len() == 20).await;
         assert_eq!(refused(&one, Error::TooManyRequests), 12);
         assert_eq!(refused(&one, Error::NoLeader), 8);
@@ -509,7 +507,7 @@ fn an_absent_member_costs_no_more_than_a_bound() {
 }
 
 #[test]
-fn an_answer_that_is_too_long_becomes_an_error() {
+fn an_oversized_response_becomes_an_error() {
     run(async {
         let (mut one, mut two) = pair(1).await;
         one.send(0, 2, [answered(1, ANSWER_BYTES_MAX), lacks(1)]);
@@ -521,7 +519,7 @@ fn an_answer_that_is_too_long_becomes_an_error() {
 }
 
 #[test]
-fn many_silent_connections_do_not_keep_a_member_out() {
+fn idle_connections_do_not_lock_out_a_member() {
     run(async {
         let ((listener_1, url_1), (_two, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];

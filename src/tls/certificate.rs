@@ -1,5 +1,5 @@
-//! Parses a certificate as Go's `crypto/x509` does, and checks signatures with its key. Chains are validated in
-//! [`chain`](super::chain).
+//! Parses a certificate as Go's `crypto/x509` does, and checks signatures with its key. Chains are
+//! validated in [`chain`](super::chain).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use x509_parser::x509::{AttributeTypeAndValue, X509Version};
 use super::names::{Constraints, Name};
 use super::policies::Policies;
 
-/// The sizes of RSA keys that AWS-LC verifies with. Go also accepts 1,024 bits.
+/// The RSA key sizes that AWS-LC can verify with. Go also accepts 1,024 bits.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
 /// A certificate of any version, with the extensions that affect its validity.
@@ -40,7 +40,7 @@ pub(super) struct Certificate<'a> {
     pub(super) has_unhandled_critical_extension: bool,
 }
 
-/// An error for which rustls has no variant. It is logged with this reason.
+/// Builds an error that rustls has no variant for. `why` appears in the log.
 pub(super) fn invalid(why: impl Into<String>) -> CertificateError {
     let why: Box<dyn std::error::Error + Send + Sync> = why.into().into();
     CertificateError::Other(OtherError(Arc::from(why)))
@@ -89,7 +89,7 @@ impl<'a> Certificate<'a> {
         all.iter().map(|der| Certificate::parse(der)).collect()
     }
 
-    /// Records an extension. Returns whether Go handles it; `None` if it is malformed.
+    /// Records an extension. Returns whether Go handles it, or `None` if it is malformed.
     fn read(&mut self, extension: &X509Extension<'a>) -> Option<bool> {
         match extension.parsed_extension() {
             ParsedExtension::BasicConstraints(it) => self.basic_constraints = Some(it.clone()),
@@ -122,7 +122,7 @@ impl<'a> Certificate<'a> {
             }
             _ => {
                 return match extension.oid.as_bytes() {
-                    // The extensions above, below 2.5.29.
+                    // The extensions handled above (under 2.5.29), which failed to parse.
                     [0x55, 0x1d, 15 | 17 | 19 | 30 | 32 | 33 | 36 | 37 | 54] => None,
                     // CRL distribution points.
                     [0x55, 0x1d, 31] => Some(true),
@@ -148,12 +148,12 @@ impl<'a> Certificate<'a> {
         self.x509.issuer().as_raw()
     }
 
-    /// The common name, if there is one. If there are several, the last one is used, as in Go.
+    /// The common name, or the last one if there are several, as in Go.
     pub(super) fn common_name(&self) -> Option<String> {
         text(self.x509.subject().iter_common_name().last()?).filter(|name| !name.is_empty())
     }
 
-    /// The public key. The error says why it is too weak or not supported.
+    /// The public key. Fails if it is too weak or unsupported.
     pub(super) fn key(&self) -> Result<SubjectPublicKeyInfoDer<'a>, CertificateError> {
         let key = &self.x509.tbs_certificate.subject_pki;
         let found = match key.parsed() {
@@ -180,19 +180,19 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    /// The subject for error messages, shortened because the peer chooses it.
+    /// The subject for error messages, truncated because the peer controls it.
     pub(super) fn label(&self) -> String {
         self.x509.subject().to_string().chars().take(200).collect()
     }
 
-    /// Checks that the key of this certificate has signed `child`.
+    /// Checks that this certificate's key signed `child`.
     pub(super) fn verify_signature_of(
         &self,
         child: &Certificate<'_>,
         algorithms: &WebPkiSupportedAlgorithms,
     ) -> Result<(), CertificateError> {
         let named = &child.x509.signature_algorithm.algorithm;
-        // As in Go, only the OID counts: some tools add a NULL parameter.
+        // As in Go, compare only the OID, since some tools add a NULL parameter.
         let is_named = |algorithm: &&dyn SignatureVerificationAlgorithm| {
             Oid::from_der(&algorithm.signature_alg_id()).is_ok_and(|(_, oid)| oid == *named)
         };
@@ -247,7 +247,7 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// The value of an attribute, in any of the string types that Go decodes.
+/// Decodes an attribute value in any string type that Go supports.
 fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let bytes = attribute.as_slice();
     match attribute.attr_value().tag() {

@@ -1,9 +1,10 @@
-//! Validates certificate chains by the rules of Go's `crypto/x509` (`Certificate.Verify` in Go 1.26), so that cored
-//! accepts exactly the certificates that etcd accepts, except for weak keys.
+//! Validates certificate chains by the rules of Go's `crypto/x509` (`Certificate.Verify` in Go
+//! 1.26), so that cored accepts exactly the certificates that etcd accepts, except for weak keys.
 //!
-//! webpki implements the stricter rules of browsers. It rejects version 1 (`openssl x509 -req`), leaves with `CA:TRUE`
-//! (`openssl req -x509`), `anyExtendedKeyUsage`, critical policies, and a leaf that is itself in the trusted file. And it
-//! ignores the expiry and the constraints of a root, which Go enforces.
+//! webpki implements the stricter browser rules. It rejects version 1 (`openssl x509 -req`), leaves
+//! with `CA:TRUE` (`openssl req -x509`), `anyExtendedKeyUsage`, critical policies, and a leaf that
+//! is itself in the trusted file. It also ignores a root's expiry and constraints, which Go
+//! enforces.
 
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -14,7 +15,7 @@ use x509_parser::x509::X509Version;
 use super::certificate::{Certificate, invalid};
 use super::policies;
 
-/// Most candidate issuers that are tried for one leaf; as in Go. Each costs a signature check.
+/// Maximum number of candidate issuers tried per leaf, as in Go. Each costs a signature check.
 const CANDIDATES_MAX: usize = 100;
 
 /// Which side of a connection a certificate is used for.
@@ -27,7 +28,7 @@ pub(super) enum Purpose {
 /// The trusted certificates.
 #[derive(Debug, Default)]
 pub(super) struct Roots {
-    /// The subject of each certificate, so that only candidates are parsed.
+    /// Each certificate's subject, so that only candidates need parsing.
     subjects: Vec<DistinguishedName>,
     certificates: Vec<CertificateDer<'static>>,
 }
@@ -43,8 +44,8 @@ impl Roots {
         &self.subjects
     }
 
-    /// Accepts `leaf` if it is trusted itself, or if a valid chain leads to a root through some of `intermediates`, in any
-    /// order. Does not check the host name. If several chains fail, returns the error of the first one.
+    /// Accepts `leaf` if it is itself trusted, or chains to a root through any of `intermediates`,
+    /// in any order. Does not check the host name. If several chains fail, returns the first error.
     pub(super) fn verify(
         &self,
         leaf: &Certificate<'_>,
@@ -67,14 +68,14 @@ impl Roots {
     }
 }
 
-/// A depth-first search for a valid chain. Chains begin with the leaf.
+/// A depth-first search for a valid chain. Chains start with the leaf.
 struct Search<'a> {
     roots: &'a Roots,
     intermediates: &'a [Certificate<'a>],
     purpose: Purpose,
     now: UnixTime,
     algorithms: &'a WebPkiSupportedAlgorithms,
-    /// The issuers that were tried so far.
+    /// Number of issuers tried so far.
     candidates: usize,
     error: Option<CertificateError>,
 }
@@ -145,7 +146,7 @@ fn check_alone(certificate: &Certificate<'_>, time: UnixTime) -> Result<(), Cert
     Ok(())
 }
 
-/// Checks that `issuer` may sign a chain with so many `intermediates` below it.
+/// Checks that `issuer` may sign a chain with this many `intermediates` below it.
 fn check_issuer(
     issuer: &Certificate<'_>,
     intermediates: usize,

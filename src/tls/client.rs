@@ -1,5 +1,4 @@
-//! The TLS settings of a connecting side: which servers it accepts, and the certificate that it
-//! sends.
+//! Client-side TLS configuration: which servers to accept, and which certificate to present.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -19,43 +18,38 @@ use super::chain::{Purpose, Roots};
 use super::{Error, Session, files, names, provider, versions};
 use crate::config::tls::{Allowed, Pair, Tls};
 
-/// Which certificates of servers are accepted.
+/// Which server certificates are accepted.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
-    /// Those signed by an authority in this file.
+    /// Those signed by a CA in this file.
     File(&'a Path),
-    /// Those signed by an authority that this machine trusts.
+    /// Those signed by a CA in the system trust store.
     System,
-    /// All certificates.
+    /// Any certificate.
     All,
 }
 
-/// The settings of a client. If there is a `pair`, the client sends this certificate.
-///
-/// # Errors
-/// A file is missing or invalid.
+/// Builds a client configuration that presents `pair`, if given. Fails if a file is missing or
+/// invalid.
 pub fn client(trust: Trust<'_>, pair: Option<&Pair>) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     connecting(provider, rustls::DEFAULT_VERSIONS, trust, &Allowed::All, pair)
 }
 
-/// The files of a client that connects again and again. It reads them for each connection, so that new certificates are
-/// used without a restart.
+/// The TLS files of a client that reconnects. They are reloaded for each connection, so that new
+/// certificates take effect without a restart.
 #[derive(Clone, Debug)]
 pub struct Files {
-    /// The authorities that sign certificates of servers. `None` for those that this machine trusts.
+    /// The CAs for server certificates, or `None` for the system trust store.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Accept all certificates instead.
+    /// Skip verification of server certificates.
     pub trusts_all: bool,
-    /// The certificate of the client.
+    /// The client certificate.
     pub pair: Option<Pair>,
 }
 
 impl Files {
-    /// The settings for a connection with HTTP/2.
-    ///
-    /// # Errors
-    /// A file is missing or invalid.
+    /// Loads the files into a configuration for HTTP/2.
     pub fn read(&self) -> Result<ClientConfig, Error> {
         let trust = match &self.trusted_ca_file {
             _ if self.trusts_all => Trust::All,
@@ -68,14 +62,11 @@ impl Files {
     }
 }
 
-/// The settings of a member that connects to another one. Reads the files again for each
-/// connection, so that new certificates are used without a restart.
-///
-/// # Errors
-/// A file is missing or invalid.
+/// Builds the configuration for dialing a peer. Call it for each connection, so that new
+/// certificates take effect without a restart.
 pub fn member(tls: &Tls) -> Result<ClientConfig, Error> {
     let trust = match &tls.trusted_ca_file {
-        // The certificates that members make for themselves are not signed by an authority.
+        // Auto-generated certificates are self-signed.
         _ if tls.auto => Trust::All,
         Some(path) => Trust::File(path),
         None => Trust::System,
@@ -84,13 +75,12 @@ pub fn member(tls: &Tls) -> Result<ClientConfig, Error> {
     connecting(provider(tls), &versions(tls), trust, &tls.allowed, pair)
 }
 
-/// Does the handshake with the listening side, whose certificate must be valid for `host`, the host
-/// in its URL. [`Trust::All`] skips this check. `socket` must block.
+/// Performs the client handshake on a blocking `socket`. The server's certificate must be valid for
+/// `host`, except with [`Trust::All`].
 ///
 /// # Errors
-/// The certificate is not accepted, or `host` is not a valid name, or reading or writing fails. If
-/// the listening side refuses the certificate of this side, the error may only be returned by the
-/// first read.
+/// If the server's certificate is rejected, `host` is invalid, or I/O fails. If the server rejects
+/// our certificate, the error may surface only on the first read.
 pub fn connect(
     config: ClientConfig,
     host: &str,
@@ -134,10 +124,9 @@ fn connecting(
     })
 }
 
-/// Checks the certificates of servers.
 #[derive(Debug)]
 struct ServerVerifier {
-    /// `None` accepts certificates of all issuers. The server must still have the key.
+    /// `None` accepts any issuer. The server must still hold the private key.
     roots: Option<Roots>,
     algorithms: WebPkiSupportedAlgorithms,
     allowed: Allowed,

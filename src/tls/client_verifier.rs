@@ -1,5 +1,5 @@
-//! Checks the certificates of connecting sides. A certificate is accepted if a trusted authority
-//! has signed it, it is valid now and not revoked, and it has an allowed name.
+//! Verifies client certificates. A certificate must be signed by a trusted CA, currently valid, not
+//! revoked, and have an allowed name.
 
 use std::collections::HashSet;
 
@@ -14,18 +14,17 @@ use super::chain::{Purpose, Roots};
 use super::{Error, files, names, provider};
 use crate::config::tls::{Allowed, Tls};
 
-/// Checks the certificates of clients.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     roots: Roots,
     algorithms: WebPkiSupportedAlgorithms,
-    /// Serial numbers. As in etcd, the issuer is not compared.
+    /// Revoked serial numbers. As in etcd, the issuer is not compared.
     revoked: HashSet<Vec<u8>>,
     allowed: Allowed,
 }
 
 impl ClientVerifier {
-    /// `None` if clients need no certificate.
+    /// Returns `None` if client certificates are not required.
     pub(super) fn load(tls: &Tls) -> Result<Option<ClientVerifier>, Error> {
         if !tls.demands_certificate() {
             return Ok(None);

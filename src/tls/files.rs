@@ -1,4 +1,4 @@
-//! Reads certificates, keys and lists of revoked certificates from files.
+//! Reads certificates, keys and revocation lists from files.
 
 use std::collections::HashSet;
 use std::fs;
@@ -18,8 +18,8 @@ use super::certificate::Certificate;
 use super::chain::Roots;
 use crate::config::tls::Pair;
 
-/// Identifies the content of a file: time of the last change (seconds and nanoseconds), size, and
-/// inode. `None` if the file does not exist.
+/// Detects changes to a file: mtime (seconds and nanoseconds), size and inode. `None` if the file
+/// does not exist.
 pub(super) type Stamp = Option<(i64, i64, u64, u64)>;
 
 pub(super) fn stamp(path: &Path) -> Stamp {
@@ -35,7 +35,7 @@ fn wrong(path: &Path, why: impl ToString) -> Error {
     Error::File { path: path.to_owned(), why: why.to_string() }
 }
 
-/// Reads a certificate, the intermediate certificates after it, and its key.
+/// Reads a certificate chain and its private key.
 pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
     let Pair { cert_file, key_file } = pair;
     let chain = certificates(cert_file, &read(cert_file)?)?;
@@ -48,8 +48,9 @@ pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKe
     Ok(CertifiedKey::new(chain, key))
 }
 
-/// Reads the first private key. As in Go, its label may be anything that ends in `PRIVATE KEY` (Talos writes `ED25519
-/// PRIVATE KEY`), and does not determine the format: PKCS #8, PKCS #1 or SEC 1.
+/// Reads the first private key. As in Go, its label may be anything that ends in `PRIVATE KEY`
+/// (Talos writes `ED25519 PRIVATE KEY`), and does not determine the format: PKCS #8, PKCS #1 or SEC
+/// 1.
 fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, Error> {
     let bytes = read(path)?;
     let text = String::from_utf8_lossy(&bytes);
@@ -78,7 +79,7 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     }
 }
 
-/// The certificates of trusted authorities: those in the file, or those that this machine trusts.
+/// Loads the trusted CAs from `path`, or from the system trust store.
 pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     let mut roots = Roots::default();
     match path {
@@ -93,7 +94,7 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
         }
         None => {
             for certificate in rustls_native_certs::load_native_certs().certs {
-                // As in Go, a malformed certificate of the system is skipped.
+                // As in Go, skip malformed system certificates.
                 let _ = roots.add(certificate);
             }
         }
@@ -101,8 +102,7 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     Ok(roots)
 }
 
-/// The serial numbers of revoked certificates. The file contains one list in DER, or any number of
-/// lists in PEM.
+/// Reads the revoked serial numbers from one CRL in DER, or any number in PEM.
 pub(super) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
     let bytes = read(path)?;
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)

@@ -1,17 +1,16 @@
-//! TLS handshakes of accepted connections. A handshake needs much CPU time, and waits for the
-//! client. So a few threads do all handshakes, each of them for many connections at once, and
-//! return a connection when its handshake has finished.
+//! Server-side TLS handshakes. A handshake is CPU-heavy and waits on the client, so a few dedicated
+//! threads each multiplex many of them, and hand a connection back once its handshake has finished.
 //!
-//! A handshake waits either for its client, or, when the client has sent something, for CPU time:
+//! A handshake waits either for its client or, once the client has sent something, for the CPU:
 //!
 //! ```text
-//! accepted ─▶ waits for its client ◀──▶ waits for its turn ─▶ done
+//! accepted ─▶ waiting for the client ◀──▶ waiting for the CPU ─▶ done
 //! ```
 //!
-//! The sources of connections take turns. When too many handshakes wait, one of the source that has
-//! most ends: the oldest of those that wait for their clients, the newest of those that wait for
-//! their turns. So a client that begins many handshakes only delays its own. And sources that come
-//! too often have a thread of their own, which only gets CPU time that nothing else needs.
+//! Sources are served round-robin. When a queue is full, the source with the most handshakes loses
+//! one: its oldest among those waiting for the client, or its latest among those waiting for the
+//! CPU. A client that starts many handshakes therefore delays only itself. Sources that connect too
+//! often go to a separate low-priority thread.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -32,57 +31,54 @@ use rustls::ServerConnection;
 use super::{Server, Session};
 use crate::turns::{Source, Turns};
 
-/// Number of threads for handshakes with normal priority.
+/// Number of threads for normal-priority handshakes.
 const THREADS: usize = 2;
 
-/// The nice values of the threads, for both priorities. Requests of connected clients have priority,
-/// but clients and members wait only some seconds for a handshake, also on a busy machine.
+/// The threads' nice values, for normal and low priority. Connected clients come first, but
+/// handshakes must still finish within a few seconds on a busy machine.
 const NICENESS: libc::c_int = 5;
 const LOW_NICENESS: libc::c_int = 10;
 
-/// The first byte of a TLS connection. No HTTP request begins with it.
+/// The first byte of a TLS connection. No HTTP request starts with it.
 const HANDSHAKE_RECORD: u8 = 22;
 
 const WAKE: Token = Token(usize::MAX);
 
-const LATE: &str = "the handshake took too long";
-const TOO_MANY: &str = "too many handshakes wait";
+const TIMED_OUT: &str = "the handshake timed out";
+const TOO_MANY: &str = "too many pending handshakes";
 
-/// Called after the handshake with the connection and its TLS session (`None` without TLS), or with
-/// the reason why the handshake failed. If the threads end before, it is dropped without a call.
+/// Receives the connection with its TLS session (`None` for plaintext) or the handshake error. It
+/// is dropped uncalled if the threads stop first.
 pub type Done = Box<dyn FnOnce(TcpStream, io::Result<Option<Box<Session>>>) + Send>;
 
-/// How much CPU time a handshake gets if there is not enough for all.
+/// A handshake's priority when CPU time is scarce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// For members, and for clients that connect as often as is usual.
+    /// For members, and for clients that connect at a normal rate.
     Normal,
     /// For all others.
     Low,
 }
 
-/// The threads that do handshakes. Dropping this ends the threads and all unfinished handshakes.
+/// The handshake threads. Dropping this stops them and aborts all pending handshakes.
 #[derive(Debug)]
 pub struct Handshakes {
-    /// The last one does the handshakes with low priority.
+    /// The last one handles low-priority handshakes.
     workers: Vec<Worker>,
     next: AtomicUsize,
 }
 
 #[derive(Debug)]
 struct Worker {
-    /// `None` tells the thread to end.
+    /// Set to `None` to stop the thread.
     inbox: Option<SyncSender<Accepted>>,
     waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Handshakes {
-    /// Starts the threads, which use the settings of `server`. A handshake that takes longer than
-    /// `timeout` fails. At most `max` connections wait, each with up to 64 KiB of received data.
-    ///
-    /// # Errors
-    /// The operating system cannot provide the threads or their descriptors.
+    /// Starts the threads. A handshake fails after `timeout`. At most `max` connections can be
+    /// pending, each with up to 64 KiB of received data.
     pub fn start(server: Server, timeout: Duration, max: usize) -> io::Result<Handshakes> {
         let server = Arc::new(server);
         // A thread has three queues: the inbox, and the two in the diagram above.
@@ -95,8 +91,8 @@ impl Handshakes {
         Ok(Handshakes { workers, next: AtomicUsize::new(0) })
     }
 
-    /// Begins the handshake of an accepted connection. With `or_plain`, a connection that does not
-    /// begin with TLS is returned without TLS.
+    /// Starts the handshake of an accepted connection. With `or_plain`, a connection that does not
+    /// start with TLS is returned as plaintext.
     pub fn accept(&self, stream: TcpStream, priority: Priority, or_plain: bool, done: Done) {
         let accepted = Accepted { stream, or_plain, connection: None, done };
         let number = match priority {
@@ -107,7 +103,7 @@ impl Handshakes {
         let inbox = worker.inbox.as_ref().expect("`None` only when dropped");
         let sent = match priority {
             Priority::Normal => inbox.send(accepted).map_err(TrySendError::from),
-            // The thread may get no CPU time for long. The next connection must not wait for that.
+            // This thread may be starved of CPU, which must not block the next connection.
             Priority::Low => inbox.try_send(accepted),
         };
         match sent {
@@ -129,8 +125,8 @@ impl Worker {
         let waker = Waker::new(poll.registry(), WAKE)?;
         let (inbox, received) = mpsc::sync_channel(waiting_max);
         let thread = std::thread::Builder::new().name("handshakes".into()).spawn(move || {
-            // SAFETY: the call uses no memory of ours. On Linux it only changes the calling
-            // thread. If it fails, other threads are only slowed down.
+            // SAFETY: the call takes no pointers. On Linux it affects only the calling thread. A
+            // failure merely slows other threads down.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
             let waiting = Waiting {
                 server: &server,
@@ -147,7 +143,7 @@ impl Worker {
     }
 
     fn wake(&self) {
-        self.waker.wake().expect("an eventfd takes one more");
+        self.waker.wake().expect("an eventfd accepts a wakeup");
     }
 }
 
@@ -156,7 +152,7 @@ impl Drop for Handshakes {
         for worker in &mut self.workers {
             worker.inbox = None;
             worker.wake();
-            let thread = worker.thread.take().expect("ended once");
+            let thread = worker.thread.take().expect("joined only once");
             thread.join().expect("a handshake has panicked");
         }
     }
@@ -176,17 +172,17 @@ struct Handshake {
     deadline: Instant,
 }
 
-/// The handshakes of a thread. Their keys are in the order in which the connections were accepted.
+/// One thread's pending handshakes, keyed in accept order.
 struct Waiting<'a> {
     server: &'a Server,
     timeout: Duration,
     waiting_max: usize,
     next: usize,
-    /// Handshakes that wait for their clients.
+    /// Handshakes waiting for their client.
     silent: BTreeMap<usize, Handshake>,
     /// The keys of `silent` by source.
     silent_of: Turns<Source, Reverse<usize>, ()>,
-    /// Handshakes that wait for their turns.
+    /// Handshakes waiting for the CPU.
     ready: Turns<Source, usize, Handshake>,
 }
 
@@ -216,7 +212,7 @@ fn work(mut poll: Poll, inbox: &Receiver<Accepted>, mut waiting: Waiting<'_>) {
 }
 
 impl Waiting<'_> {
-    /// How long the thread can wait for events.
+    /// The timeout for the next poll.
     fn pause(&self) -> Option<Duration> {
         if !self.ready.is_empty() {
             return Some(Duration::ZERO);
@@ -253,9 +249,9 @@ impl Waiting<'_> {
         }
     }
 
-    /// The client can receive more, or `has_sent` something.
+    /// Handles a socket event: the client can receive more, or `has_sent` something.
     fn client_is_ready(&mut self, key: usize, has_sent: bool) {
-        // The handshake may have ended since the event, or wait for its turn already.
+        // The handshake may have finished since the event, or already be queued for the CPU.
         let Entry::Occupied(handshake) = self.silent.entry(key) else { return };
         if !has_sent && handshake.get().accepted.connection.is_none() {
             return;
@@ -270,11 +266,11 @@ impl Waiting<'_> {
         }
     }
 
-    /// Continues the handshake whose turn it is.
+    /// Advances the next ready handshake.
     fn go_on(&mut self, registry: &Registry) {
         let Some((key, mut handshake)) = self.ready.take_next() else { return };
         if handshake.deadline <= Instant::now() {
-            return handshake.accepted.fail(LATE);
+            return handshake.accepted.fail(TIMED_OUT);
         }
         let outcome = match handshake.accepted.go_on(self.server) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -298,7 +294,7 @@ impl Waiting<'_> {
         {
             let (key, handshake) = oldest.remove_entry();
             self.silent_of.remove(&[handshake.source], Reverse(key));
-            handshake.accepted.fail(LATE);
+            handshake.accepted.fail(TIMED_OUT);
         }
     }
 }
@@ -308,8 +304,7 @@ impl Accepted {
         (self.done)(self.stream, Err(io::Error::new(ErrorKind::TimedOut, why)));
     }
 
-    /// Continues until the handshake has finished. Returns the error `WouldBlock` if it has to wait
-    /// for the client.
+    /// Advances the handshake. Fails with `WouldBlock` if it must wait for the client.
     fn go_on(&mut self, server: &Server) -> io::Result<Option<Box<Session>>> {
         if self.connection.is_none() {
             let mut first = [0];

@@ -1,20 +1,20 @@
-//! TLS for accepted and for outgoing connections. Certificates and rules are read from files.
-//! Separate threads do the handshakes of accepted connections. Then the cores encrypt and decrypt.
-//! This module does not know HTTP.
+//! TLS for incoming and outgoing connections, independent of HTTP. Certificates are read from
+//! files. Dedicated threads perform the server-side handshakes, after which the cores encrypt and
+//! decrypt.
 //!
 //! ```text
-//! server           settings of a listening side; reads changed files again
-//! client_verifier  checks certificates of clients
-//! client           settings of a connecting side; checks certificates of servers
+//! server           server configuration, reloaded when files change
+//! client_verifier  verifies client certificates
+//! client           client configuration; verifies server certificates
 //! certificate      parses a certificate, and checks signatures
 //! chain            validates certificate chains by Go's rules
 //! names            host names and name constraints
 //! policies         certificate policies
-//! files            reads certificates, keys and lists of revoked certificates
-//! self_signed      makes self-signed certificates
-//! handshake        threads that do the handshakes of accepted connections
+//! files            reads certificates, keys and revocation lists
+//! self_signed      generates self-signed certificates
+//! handshake        threads for server-side handshakes
 //! session          encrypts and decrypts the data of one connection
-//! reader           receives the data of a connection between members
+//! reader           reads from a peer connection
 //! ```
 
 mod certificate;
@@ -49,33 +49,17 @@ pub use self_signed::make_self_signed;
 pub use server::Server;
 pub use session::Session;
 
-/// Why certificates cannot be used. The texts are those of Go, which etcd shows.
+/// Why the TLS configuration is unusable. The messages match Go's, as etcd shows them.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file cannot be read.
     #[error("open {path}: {source}")]
-    Open {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The content of a file is invalid.
+    Open { path: PathBuf, source: io::Error },
+    /// A file's content is invalid.
     #[error("{path}: {why}")]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// A certificate cannot be made or written.
+    File { path: PathBuf, why: String },
+    /// A self-signed certificate cannot be generated or written.
     #[error("cannot make a certificate in {path}: {why}")]
-    SelfSigned {
-        /// The directory.
-        path: PathBuf,
-        /// The reason.
-        why: String,
-    },
+    SelfSigned { path: PathBuf, why: String },
     /// The files or flags are invalid in another way.
     #[error("tls: {0}")]
     Rules(#[from] rustls::Error),
@@ -85,8 +69,7 @@ pub enum Error {
 fn provider(tls: &Tls) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     if !tls.cipher_suites.is_empty() {
-        // As in Go, the suites of TLS 1.3 are always allowed. Two of Go's names lack the suffix
-        // `_SHA256`.
+        // As in Go, TLS 1.3 suites are always allowed. Two of Go's names lack the `_SHA256` suffix.
         let is_named = |suite: &str| {
             let short = suite.strip_suffix("_SHA256").filter(|short| short.ends_with("POLY1305"));
             tls.cipher_suites.iter().any(|name| name == suite || Some(name.as_str()) == short)
@@ -98,7 +81,7 @@ fn provider(tls: &Tls) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The versions of TLS that `tls` allows.
+/// The TLS versions that `tls` allows.
 fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
     let all =
         [(Version::Tls12, &rustls::version::TLS12), (Version::Tls13, &rustls::version::TLS13)];

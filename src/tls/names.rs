@@ -1,5 +1,5 @@
-//! The names in certificates: the hosts for which they are valid, and the constraints that CAs put on them. The rules are
-//! those of Go's `crypto/x509`; the common name is never a host.
+//! Certificate names: the hosts a certificate is valid for, and CA name constraints. Follows Go's
+//! `crypto/x509`, so the common name never counts as a host.
 
 use std::fmt;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -44,7 +44,7 @@ impl<'a> Name<'a> {
         v4.or(<[u8; 16]>::try_from(octets).map(IpAddr::from)).ok().map(|it| it.to_canonical())
     }
 
-    /// The domain that constraints apply to; `None` if there is no valid one.
+    /// The domain that constraints apply to, if there is a valid one.
     fn domain(&self) -> Option<&'a str> {
         let domain = match *self {
             Name::Dns(name) => name,
@@ -111,9 +111,8 @@ pub(super) fn check_allowed(
     }
 }
 
-/// Whether a certificate contains the address that its owner connects from, or the name of a host
-/// with this address. A certificate without names is accepted for all addresses. This may send DNS
-/// requests.
+/// Whether a certificate lists `address`, or a host name that resolves to it. A certificate without
+/// names matches any address. May send DNS queries.
 pub(super) fn is_for_address(certificate: &Certificate<'_>, address: IpAddr) -> bool {
     let hosts = certificate.names.iter().filter_map(|name| match name {
         Name::Dns(host) => Some(*host),
@@ -128,7 +127,7 @@ pub(super) fn is_for_address(certificate: &Certificate<'_>, address: IpAddr) -> 
         !host.starts_with("*.")
             && (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == address))
     };
-    // Wildcards are compared with the name of the address, which only a reverse lookup can tell.
+    // Matching a wildcard requires a reverse lookup of the address.
     let suffixes = hosts.iter().filter(|host| host.starts_with("*.")).map(|host| &host[1..]);
     let suffixes: Vec<&str> = suffixes.collect();
     let fits = |own: String| suffixes.iter().any(|suffix| own.ends_with(suffix));
@@ -141,7 +140,8 @@ pub(super) fn is_for_address(certificate: &Certificate<'_>, address: IpAddr) -> 
 pub(super) struct Constraints<'a> {
     permitted: Vec<Name<'a>>,
     excluded: Vec<Name<'a>>,
-    /// False if it also constrains kinds of names that Go ignores. Then the extension must not be critical.
+    /// False if it also constrains name types that Go ignores, in which case the extension must not
+    /// be critical.
     pub(super) is_complete: bool,
 }
 
@@ -184,7 +184,8 @@ impl<'a> Constraints<'a> {
     }
 }
 
-/// Whether a constraint covers a name of the same kind. With `partly`, one of the hosts of a wildcard is enough.
+/// Whether a constraint covers a name of the same kind. With `partly`, covering one host of a
+/// wildcard is enough.
 fn covers(constraint: &Name<'_>, name: &Name<'_>, partly: bool) -> bool {
     let domain = name.domain().unwrap_or_default().to_ascii_lowercase();
     match (*constraint, *name) {

@@ -1,5 +1,6 @@
-//! Certificate policies (RFC 5280, 6.1). etcd asks for no particular policy, so they matter only if an intermediate CA
-//! requires an explicit one. Only the lowest level of the RFC's policy tree decides that, so only that level is kept.
+//! Certificate policies (RFC 5280, 6.1). etcd requires no particular policy, so they matter only if
+//! an intermediate CA requires an explicit one. That depends only on the deepest level of the RFC's
+//! policy tree, so only that level is kept.
 
 use std::collections::HashSet;
 
@@ -11,7 +12,8 @@ use super::certificate::Certificate;
 /// `anyPolicy`, 2.5.29.32.0.
 const ANY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
-/// The policy extensions of a certificate. Each number counts the further certificates after which its rule applies.
+/// A certificate's policy extensions. Each number is how many more certificates may follow before
+/// its rule applies.
 #[derive(Debug, Default)]
 pub(super) struct Policies<'a> {
     pub(super) asserted: Vec<Oid<'a>>,
@@ -21,7 +23,7 @@ pub(super) struct Policies<'a> {
     pub(super) inhibit_any: Option<u32>,
 }
 
-/// Whether the policies of a chain from leaf to root are valid. Those of the root are ignored.
+/// Whether the policies of a leaf-to-root chain are valid. The root's are ignored.
 pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
     let [leaf, intermediates @ .., _root] = chain else { return true };
     let mut expected = HashSet::from([ANY]);

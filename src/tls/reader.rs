@@ -1,5 +1,4 @@
-//! Receives the data of a connection between members, with or without TLS, on the executor of a
-//! core.
+//! Reads from a peer connection on a core's executor, with or without TLS.
 
 use std::io;
 use std::net::TcpStream;
@@ -13,7 +12,7 @@ use crate::runtime::Stream;
 /// Maximum number of encrypted bytes per read.
 const RECEIVED_BYTES: usize = 64 << 10;
 
-/// A socket from which a core reads, and which decrypts the data if there is TLS.
+/// A socket that a core reads from, decrypting if TLS is in use.
 pub struct Reader {
     socket: Stream,
     tls: Option<Decryption>,
@@ -22,15 +21,13 @@ pub struct Reader {
 struct Decryption {
     session: Box<Session>,
     received: Box<[u8]>,
-    /// Decrypted bytes that were not read yet.
+    /// Decrypted bytes not yet read.
     plain: BytesMut,
 }
 
 impl Reader {
-    /// Creates the reader of a connection, after the handshake if there is TLS.
-    ///
-    /// # Errors
-    /// The operating system cannot watch any more sockets, or the other side violated the protocol.
+    /// Wraps a connection whose TLS handshake, if any, has finished. Fails if the socket cannot be
+    /// registered, or on a TLS protocol violation.
     pub fn new(socket: TcpStream, session: Option<Box<Session>>) -> io::Result<Reader> {
         let decryption = |mut session: Box<Session>| {
             let mut plain = BytesMut::new();
@@ -45,11 +42,7 @@ impl Reader {
         Ok(Reader { socket: Stream::new(socket)?, tls })
     }
 
-    /// Reads the available bytes, at most the length of `buffer`. 0 means the end of the
-    /// connection.
-    ///
-    /// # Errors
-    /// The connection has failed.
+    /// Reads the available bytes into `buffer`. 0 means that the connection has closed.
     pub fn poll_read(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,5 +1,5 @@
-//! Makes the self-signed certificate for `--auto-tls` and `--peer-auto-tls`. Clients need a copy of
-//! it, or do not check it.
+//! Generates the self-signed certificate for `--auto-tls` and `--peer-auto-tls`. Clients must
+//! either have a copy of it or skip verification.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -16,14 +16,11 @@ use crate::config::tls::Pair;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Returns the certificate in `directory`, as etcd does. If there is none, makes one for `hosts`,
-/// which is valid for `years` years.
-///
-/// # Errors
-/// The certificate cannot be made or written.
+/// Returns the certificate in `directory`, as etcd does. If there is none, generates one for
+/// `hosts` that is valid for `years` years.
 pub fn make_self_signed(directory: &Path, hosts: &[String], years: u64) -> Result<Pair, Error> {
     let pair = Pair { cert_file: directory.join("cert.pem"), key_file: directory.join("key.pem") };
-    // Release 0.2.0 left empty files after a power cut.
+    // Release 0.2.0 could leave empty files after a power loss.
     let is_whole = |path| fs::metadata(path).is_ok_and(|file| file.len() > 0);
     if is_whole(&pair.cert_file) && is_whole(&pair.key_file) {
         return Ok(pair);
@@ -33,7 +30,8 @@ pub fn make_self_signed(directory: &Path, hosts: &[String], years: u64) -> Resul
         certificate(hosts, years).map_err(|error| failed(error.to_string()))?;
     let write = || {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        // Never a certificate with another key: the certificate is the first to go, and the last to come.
+        // Remove the certificate first and write it last, so that it is never paired with the wrong
+        // key.
         match fs::remove_file(&pair.cert_file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -42,7 +40,7 @@ pub fn make_self_signed(directory: &Path, hosts: &[String], years: u64) -> Resul
         replace(&pair.cert_file, 0o666, &certificate)
     };
     write().map_err(|error| failed(error.to_string()))?;
-    tracing::warn!(path = %directory.display(), years, "made a self-signed certificate");
+    tracing::warn!(path = %directory.display(), years, "generated a self-signed certificate");
     Ok(pair)
 }
 
@@ -76,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_made_again_if_a_power_cut_has_left_a_part() {
+    fn an_incomplete_certificate_pair_is_regenerated() {
         let directory = tempfile::tempdir().expect("a directory");
         let read = || {
             let pair = make_self_signed(directory.path(), &["localhost".into()], 1000);

@@ -1,6 +1,6 @@
-//! The TLS settings of a listening side: its certificate, and which clients it accepts. For each
-//! new connection it checks whether the files have changed. If so, it reads them again. If the new
-//! files cannot be used, the old settings stay.
+//! Server-side TLS configuration: the certificate, and which clients to accept. Each new connection
+//! reloads the files if they have changed. If the new files are unusable, the old configuration
+//! stays in effect.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -17,55 +17,50 @@ use super::files::{self, Stamp};
 use super::{Error, names, provider, versions};
 use crate::config::tls::Tls;
 
-/// The protocols above TLS (ALPN), the preferred one first.
+/// ALPN protocols, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// The TLS settings of a listening side.
+/// A listener's TLS configuration.
 #[derive(Debug)]
 pub struct Server {
     tls: Tls,
-    /// Not replaced when the files change, so that clients can resume their sessions.
+    /// Kept across reloads, so that clients can resume their sessions.
     tickets: Arc<dyn ProducesTickets>,
     loaded: Mutex<Loaded>,
 }
 
 #[derive(Debug)]
 struct Loaded {
-    /// Identifies the files from which the settings were read.
+    /// Identifies the file versions that were loaded.
     stamps: Vec<Stamp>,
     config: Arc<ServerConfig>,
     clients: Option<Arc<ClientVerifier>>,
-    /// The last error of newer files, so that it is logged only once.
+    /// The last reload error, so that it is logged only once.
     last_error: String,
 }
 
 impl Server {
-    /// Reads the files.
-    ///
-    /// # Errors
-    /// A file is missing or invalid.
-    ///
-    /// # Panics
-    /// If `tls` names no certificate.
+    /// Loads the files, and fails if one is missing or invalid. Panics if `tls` names no
+    /// certificate.
     pub fn open(tls: Tls) -> Result<Server, Error> {
         let tickets = rustls::crypto::aws_lc_rs::Ticketer::new()?;
         let loaded = Mutex::new(load(&tls, &tickets)?);
         Ok(Server { tls, tickets, loaded })
     }
 
-    /// Begins a connection with the current content of the files.
+    /// Creates a connection, after reloading any changed files.
     pub(super) fn accept(&self) -> Result<ServerConnection, rustls::Error> {
         let mut loaded = self.loaded.lock().expect("never poisoned");
         if stamps(&self.tls) != loaded.stamps {
             match load(&self.tls, &self.tickets) {
                 Ok(new) => {
-                    tracing::info!("read the changed certificates");
+                    tracing::info!("reloaded the changed certificates");
                     *loaded = new;
                 }
                 Err(error) => {
                     let last_error = error.to_string();
                     if last_error != loaded.last_error {
-                        tracing::error!(%error, "cannot use the changed certificates; the old ones stay");
+                        tracing::error!(%error, "cannot use the changed certificates; keeping the old ones");
                         loaded.last_error = last_error;
                     }
                 }
@@ -74,9 +69,9 @@ impl Server {
         ServerConnection::new(Arc::clone(&loaded.config))
     }
 
-    /// Called after the handshake. Returns the common name of the client at `address`, if
-    /// `--client-cert-auth` is set. A client that resumes a session does not send its certificate
-    /// again, so the certificate is checked here with the current files.
+    /// Checks the client at `address` after the handshake, and returns its common name if
+    /// `--client-cert-auth` is set. A resumed session skips certificate verification, so that is
+    /// repeated here against the current files.
     pub(super) fn identify(
         &self,
         connection: &ServerConnection,
@@ -107,10 +102,10 @@ fn stamps(tls: &Tls) -> Vec<Stamp> {
 }
 
 fn load(tls: &Tls, tickets: &Arc<dyn ProducesTickets>) -> Result<Loaded, Error> {
-    // Read before the files, so that a later change of the files is noticed.
+    // Stat before reading, so that a concurrent change is noticed next time.
     let stamps = stamps(tls);
     let provider = provider(tls);
-    let pair = tls.pair.as_ref().expect("a listening side has a certificate");
+    let pair = tls.pair.as_ref().expect("a listener has a certificate");
     let pair = files::pair(pair, &provider)?;
     let clients = ClientVerifier::load(tls)?.map(Arc::new);
     let builder = ServerConfig::builder_with_provider(provider);

@@ -1,5 +1,5 @@
-//! Tests of connections between members, and of certificates that webpki alone would refuse.
-//! Connections of clients are tested in `src/front` and, with the flags, in `tests/tls.rs`.
+//! Tests of peer connections, and of certificates that webpki alone would reject. Client
+//! connections are tested in `src/front` and, through the flags, in `tests/tls.rs`.
 
 use std::fs;
 use std::io::Write as _;
@@ -24,7 +24,7 @@ use crate::config::tls::{Allowed, Pair};
 
 pub(crate) type Authority = CertifiedIssuer<'static, KeyPair>;
 
-/// Creates a certificate authority. Its own certificate is `ca.crt`.
+/// Creates a CA, and writes its certificate to `ca.crt`.
 pub(crate) fn authority(directory: &Path) -> Authority {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "authority");
@@ -54,7 +54,7 @@ pub(crate) fn issue(
     pair
 }
 
-/// The settings of a member with this certificate.
+/// A member's TLS settings with this certificate.
 pub(crate) fn rules(directory: &Path, pair: Pair) -> Tls {
     Tls {
         pair: Some(pair),
@@ -84,7 +84,7 @@ pub(crate) fn connect_from(from: &str, to: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Connects two members, which both send and receive. Returns the result of the listening side.
+/// Connects two members and exchanges data both ways. Returns the server side's result.
 fn meet(listening: &Tls, connecting: &Tls, host: &'static str) -> io::Result<()> {
     let server = Server::open(listening.clone()).expect("certificates that can be read");
     let handshakes = Handshakes::start(server, Duration::from_secs(10), 8).expect("threads");
@@ -116,17 +116,16 @@ fn meet(listening: &Tls, connecting: &Tls, host: &'static str) -> io::Result<()>
     });
     let (mut socket, session) = outcome.recv().expect("an outcome");
     let outcome =
-        session.and_then(|session| talk(&mut socket, &mut session.expect("it begins with TLS")));
+        session.and_then(|session| talk(&mut socket, &mut session.expect("a TLS connection")));
     drop(socket);
-    // With TLS 1.3, the handshake of the connecting side ends before the other side has checked its
-    // certificate.
+    // With TLS 1.3, the client's handshake finishes before the server has checked its certificate.
     let other = other.join().expect("no panic");
     assert_eq!(other.is_ok(), outcome.is_ok(), "{other:?}, {outcome:?}");
     outcome
 }
 
 #[test]
-fn members_prove_to_each_other_who_they_are() {
+fn members_authenticate_each_other() {
     let [directory, elsewhere] = [0, 1].map(|_| tempfile::tempdir().expect("a directory"));
     let (directory, elsewhere) = (directory.path(), elsewhere.path());
     let own = authority(directory);
@@ -159,7 +158,7 @@ fn members_prove_to_each_other_who_they_are() {
 }
 
 #[test]
-fn members_without_an_authority_make_certificates_for_themselves() {
+fn members_without_a_ca_use_self_signed_certificates() {
     let directory = tempfile::tempdir().expect("a directory");
     let made = |name: &str| {
         let pair = make_self_signed(&directory.path().join(name), &["127.0.0.1".to_owned()], 1);
@@ -169,7 +168,7 @@ fn members_without_an_authority_make_certificates_for_themselves() {
 }
 
 #[test]
-fn certificates_that_could_sign_others_are_checked_too() {
+fn leaf_certificates_marked_as_ca_are_checked_too() {
     let directory = tempfile::tempdir().expect("a directory");
     let directory = directory.path();
     let own = authority(directory);
@@ -231,7 +230,7 @@ fn pass<A, B>(from: &mut ConnectionCommon<A>, to: &mut ConnectionCommon<B>) {
 
 /// AES-GCM is safe for 2²⁴ records. Here the limit is ten.
 #[test]
-fn a_session_ends_when_its_key_has_encrypted_enough() {
+fn a_session_fails_at_its_keys_record_limit() {
     let directory = tempfile::tempdir().expect("a directory");
     let pair =
         make_self_signed(directory.path(), &["localhost".to_owned()], 1).expect("a certificate");

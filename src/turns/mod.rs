@@ -1,11 +1,11 @@
-//! Shares scarce things among clients: who is served next, and who has to leave when there are too many. So a client
-//! that asks for much delays itself, not the others.
+//! A fair queue. It decides which client is served next, and which item is evicted when there are
+//! too many, so that a demanding client delays only itself.
 //!
-//! An example with two owners, `a` and `b`. The items are named by their owner and key:
+//! An example with owners `a` and `b`, where items are named by owner and key:
 //!
 //! ```text
 //! waiting: a1 a2 a3 a4 b5    next: a1, b5, a2, a3, a4
-//!                            the first that has to leave: a4, the last item of the owner that has most
+//!                            evicted first: a4, the last item of the owner with the most items
 //! ```
 
 mod source;
@@ -17,24 +17,24 @@ use std::ops::Bound::{Excluded, Unbounded};
 pub use source::Source;
 pub use visits::Visits;
 
-/// Items of several owners, who take turns. Each item has a unique key of type `K`. The items of an owner can again
-/// belong to several owners, who take turns when it is the turn of the first.
+/// Items with unique keys `K`, served round-robin by owner. Owners can be nested, and each level is
+/// served round-robin.
 ///
-/// Every method but [`Turns::extract`] needs logarithmic time.
+/// Every method but [`Turns::extract`] takes logarithmic time.
 #[derive(Debug)]
 pub struct Turns<O, K, T> {
     owners: BTreeMap<O, Turns<O, K, T>>,
-    /// The weight of each owner, and the owner.
+    /// The owners, ordered by weight.
     by_weight: BTreeSet<(Weight<K>, O)>,
-    /// The owner who had the last turn.
+    /// The owner served last.
     last: Option<O>,
-    /// Items without a further owner.
+    /// Items without a nested owner.
     items: BTreeMap<K, T>,
-    /// Number of all items.
+    /// Total number of items, including nested ones.
     len: usize,
 }
 
-/// The number of items, and the greatest key of the owner that has most of them.
+/// The item count, then the greatest key of the largest nested owner.
 type Weight<K> = (usize, Option<K>);
 
 impl<O, K, T> Default for Turns<O, K, T> {
@@ -45,19 +45,17 @@ impl<O, K, T> Default for Turns<O, K, T> {
 }
 
 impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
-    /// The number of items of all owners.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no item.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Adds an item. `owners` begins with the outermost owner.
+    /// Adds an item. `owners` starts with the outermost owner.
     pub fn add(&mut self, owners: &[O], key: K, item: T) {
         match owners {
             [owner, further @ ..] => self.change(owner, |items| items.add(further, key, item)),
@@ -68,7 +66,6 @@ impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
         }
     }
 
-    /// Removes the item with this key.
     pub fn remove(&mut self, owners: &[O], key: K) -> Option<T> {
         match owners {
             [owner, further @ ..] => self.change(owner, |items| items.remove(further, key)),
@@ -80,7 +77,7 @@ impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
         }
     }
 
-    /// Removes the item whose turn it is: the first one of the next owner. The owners follow each other in their order.
+    /// Removes the first item of the next owner, cycling through the owners in order.
     pub fn take_next(&mut self) -> Option<(K, T)> {
         let later = self.last.as_ref().map_or(Unbounded, Excluded);
         let next = self.owners.range((later, Unbounded)).next();
@@ -94,8 +91,8 @@ impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
         self.change(&next, Turns::take_next)
     }
 
-    /// Removes an item because there are too many: the last one of the owner that has most. Among such owners, the
-    /// greatest key counts.
+    /// Evicts the last item of the owner with the most items. Ties go to the owner with the
+    /// greatest key.
     pub fn take_excess(&mut self) -> Option<(K, T)> {
         let Some((_, owner)) = self.by_weight.last() else {
             let last = self.items.pop_last()?;
@@ -106,7 +103,7 @@ impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
         self.change(&owner, Turns::take_excess)
     }
 
-    /// Removes all items for which `is_wanted` returns true, and appends them to `found`. Looks at every item.
+    /// Moves all items that match `is_wanted` to `found`, in linear time.
     pub fn extract(&mut self, is_wanted: &impl Fn(&T) -> bool, found: &mut Vec<T>) {
         let before = found.len();
         found.extend(self.items.extract_if(.., |_, item| is_wanted(item)).map(|(_, item)| item));
@@ -120,7 +117,7 @@ impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
         self.len -= found.len() - before;
     }
 
-    /// Changes the items of one owner.
+    /// Applies `change` to one owner's items, and updates the bookkeeping.
     fn change<R>(&mut self, owner: &O, change: impl FnOnce(&mut Self) -> R) -> R {
         let items = self.owners.entry(owner.clone()).or_default();
         let before = items.weight();
@@ -159,7 +156,7 @@ fn update<O: Ord + Clone, K: Ord>(
 mod tests {
     use super::*;
 
-    /// The items `a/1 a/2 …`: owners and a key.
+    /// Builds a queue from items such as `ax1`, where each letter is an owner.
     fn turns(items: &str) -> Turns<char, usize, String> {
         let mut turns = Turns::default();
         for (key, item) in items.split_whitespace().enumerate() {
@@ -174,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_take_turns_at_each_level() {
+    fn owners_are_served_round_robin_at_each_level() {
         let mut waiting = turns("ax1 ax2 ax3 ay4 bx5 c6 ay7");
         assert_eq!(waiting.len(), 7);
         assert_eq!(all(|| waiting.take_next()), "ax1 bx5 c6 ay4 ax2 ay7 ax3");
@@ -182,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_item_of_the_busiest_owner_leaves_first() {
+    fn the_last_item_of_the_busiest_owner_is_evicted_first() {
         let mut waiting = turns("a1 a2 a3 b4 c5 c6");
         assert_eq!(all(|| waiting.take_excess()), "a3 c6 a2 c5 b4 a1");
         let mut nested = turns("ax1 ax2 ay3 by4 by5");
@@ -190,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn items_can_leave_out_of_turn() {
+    fn items_can_be_removed_out_of_order() {
         let mut waiting = turns("ax1 ax2 ay3 bx4 bx5");
         assert_eq!(waiting.remove(&['a', 'x'], 0), Some("ax1".to_owned()));
         assert_eq!(waiting.remove(&['a', 'x'], 0), None);

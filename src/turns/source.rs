@@ -1,10 +1,10 @@
-//! Where connections come from.
+//! Identifies the origin of a connection, for fairness limits.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// Where a connection comes from, as far as one client cannot change it: an IPv4 address, or an IPv6 network of 64 bits,
-/// because its owner can use any address in it. All clients of Unix sockets count as one.
+/// A connection's origin, at a granularity that one client cannot vary: an IPv4 address, or an IPv6
+/// /64, whose owner can use any address in it. All Unix socket clients count as one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source(Option<IpAddr>);
 
@@ -18,7 +18,7 @@ impl From<IpAddr> for Source {
 }
 
 impl From<Option<SocketAddr>> for Source {
-    /// `None` is the address of a Unix socket.
+    /// `None` stands for a Unix socket.
     fn from(address: Option<SocketAddr>) -> Source {
         address.map_or(Source(None), |address| address.ip().into())
     }
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_of_64_bits_is_one_source() {
+    fn an_ipv6_64_prefix_is_one_source() {
         for (address, source) in [
             ("10.0.0.1:1", "10.0.0.1"),
             ("10.0.0.2:1", "10.0.0.2"),

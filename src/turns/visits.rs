@@ -1,18 +1,19 @@
-//! Tells which sources come much more often than others.
+//! Detects sources that connect unusually often.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use super::Source;
 
-/// A source that has come more often within this time is frequent until the time is over.
+/// A source that connects more than [`USUAL_MAX`] times in one period counts as too frequent for
+/// the rest of it.
 const PERIOD: Duration = Duration::from_secs(10);
 const USUAL_MAX: u32 = 300;
 
-/// Most sources that are counted. With more, all counts begin again.
+/// Maximum number of sources tracked. Beyond that, all counts are reset.
 const SOURCES_MAX: usize = 100_000;
 
-/// How often each source has come lately.
+/// How often each source has connected in the current period.
 #[derive(Debug, Default)]
 pub struct Visits {
     counts: HashMap<Source, u32>,
@@ -20,7 +21,7 @@ pub struct Visits {
 }
 
 impl Visits {
-    /// Counts a visit. Returns whether the source comes too often.
+    /// Counts a connection, and returns whether its source connects too often.
     pub fn is_too_frequent(&mut self, source: Source, now: Instant) -> bool {
         if self.ends.is_none_or(|ends| ends <= now) || self.counts.len() >= SOURCES_MAX {
             self.counts.clear();

@@ -1,4 +1,5 @@
-//! The encoding of Raft messages. Most of their fields are 0 in most messages, so a mask says which ones follow.
+//! The encoding of Raft messages. Most fields are usually zero, so a bit mask selects those that
+//! are present.
 
 use raft::eraftpb::{Entry, MessageType};
 
@@ -6,8 +7,8 @@ use crate::lane::{Committed, RaftMessage};
 use crate::redo::fields::{Field, number, string};
 use crate::redo::{Malformed, Reader};
 
-/// The Raft messages that members send to each other. The encoding of a type is its index in this
-/// array, so the order must never change.
+/// The Raft message types sent between members. A type is encoded as its index here, so the order
+/// must never change.
 pub(super) const KINDS: [MessageType; 9] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
@@ -20,7 +21,7 @@ pub(super) const KINDS: [MessageType; 9] = [
     MessageType::MsgTimeoutNow,
 ];
 
-/// The bits of the mask that follow those of the nine numbers.
+/// Mask bits 0 to 8 select the integer fields. These follow.
 const REJECT: u64 = 1 << 9;
 const CONTEXT: u64 = 1 << 10;
 const ENTRIES: u64 = 1 << 11;
@@ -33,7 +34,7 @@ pub(super) fn is_sent(message: &RaftMessage) -> bool {
 impl Field for RaftMessage {
     fn put(&self, out: &mut Vec<u8>) {
         let kind = KINDS.iter().position(|kind| *kind == self.msg_type);
-        out.push(kind.expect("it is sent") as u8);
+        out.push(kind.expect("local messages are never encoded") as u8);
         let numbers = [
             self.term,
             self.log_term,
@@ -93,7 +94,7 @@ impl Field for RaftMessage {
             message.context = Field::get(from)?;
         }
         if mask & ENTRIES != 0 {
-            // Copies the data, because an entry stays in memory for a long time and must not keep its whole frame there.
+            // Copy the data, so that a long-lived entry does not keep its whole frame in memory.
             let entries = Vec::<Committed>::get(from)?.into_iter();
             let entries = entries.map(|Committed { index, term, data }| Entry {
                 index,

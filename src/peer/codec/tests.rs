@@ -14,11 +14,11 @@ use crate::sim::Random;
 const FROM: u64 = 7;
 const TO: u64 = u64::MAX;
 
-/// Generates messages with random content.
+/// Generates random messages.
 struct Any(Random);
 
 impl Any {
-    /// A random number with a random length in bits.
+    /// A random number of random bit length.
     fn number(&mut self) -> u64 {
         let bits = self.0.below(64);
         self.0.number() >> bits
@@ -37,7 +37,7 @@ impl Any {
         (0..len).map(|_| self.0.number() as u8).collect()
     }
 
-    /// A key that no other request has.
+    /// A unique key.
     fn key(&mut self) -> Bytes {
         self.0.number().to_le_bytes().to_vec().into()
     }
@@ -297,7 +297,7 @@ fn decoded(frame: &[u8]) -> Result<Vec<PeerMessage>, Malformed> {
 }
 
 #[test]
-fn messages_arrive_as_they_were_sent() {
+fn messages_round_trip() {
     for seed in 0..3000 {
         let mut any = Any(Random::new(seed));
         let sent = any.many(Any::message);
@@ -306,11 +306,11 @@ fn messages_arrive_as_they_were_sent() {
         let arrived = decoded(&frame).expect("well-formed");
         assert_eq!(format!("{arrived:?}"), format!("{sent:?}"), "seed {seed}");
         for pair in arrived.iter().zip(&sent) {
-            // `Debug` does not show all fields of a Raft message.
+            // `Debug` omits some fields of a Raft message.
             if let (PeerMessage::Raft(_, arrived), PeerMessage::Raft(_, sent)) = pair {
                 assert_eq!(arrived, sent, "seed {seed}");
             }
-            // `Debug` does not show the hash of a password.
+            // `Debug` omits password hashes.
             if let (
                 PeerMessage::Forward { request: arrived, .. },
                 PeerMessage::Forward { request: sent, .. },
@@ -323,10 +323,10 @@ fn messages_arrive_as_they_were_sent() {
 }
 
 #[test]
-fn every_error_is_itself_on_the_other_side() {
+fn every_error_round_trips() {
     for number in 1..=Release::OWN.newest(ERRORS) {
         let answer = Result::<Answer, Error>::get(&mut Reader::new(&[number]));
-        let error = answer.expect("all numbers are used").expect_err("no answer");
+        let error = answer.expect("all numbers are used").expect_err("an error code");
         let mut bytes = Vec::new();
         Err(error).put(&mut bytes);
         assert_eq!(bytes, [number], "{error}");
@@ -334,7 +334,7 @@ fn every_error_is_itself_on_the_other_side() {
 }
 
 #[test]
-fn what_only_this_member_says_to_itself_is_not_sent() {
+fn local_raft_messages_are_not_sent() {
     let hup = RaftMessage { msg_type: MessageType::MsgHup, ..RaftMessage::default() };
     let mut frame = Vec::new();
     encode(&mut frame, &PeerMessage::Raft(LaneId(0), hup), Release::OWN);
@@ -342,7 +342,7 @@ fn what_only_this_member_says_to_itself_is_not_sent() {
 }
 
 #[test]
-fn requests_that_the_api_refuses_are_malformed() {
+fn requests_that_the_api_rejects_are_malformed() {
     let alarm = pb::AlarmRequest { action: 77, ..Default::default() };
     let twice = pb::request_op::Request::RequestPut(Any(Random::new(1)).put());
     let success = vec![pb::RequestOp { request: Some(twice) }; 2];
@@ -364,7 +364,7 @@ fn requests_that_the_api_refuses_are_malformed() {
 }
 
 #[test]
-fn a_torn_message_is_malformed() {
+fn a_truncated_message_is_malformed() {
     for seed in 0..500 {
         let message = Any(Random::new(seed)).message();
         let mut frame = Vec::new();
@@ -376,7 +376,7 @@ fn a_torn_message_is_malformed() {
 }
 
 #[test]
-fn garbage_is_an_error_or_another_message_and_never_a_panic() {
+fn decoding_garbage_never_panics() {
     for seed in 0..20_000 {
         let mut any = Any(Random::new(seed));
         let mut frame = Vec::new();
@@ -389,7 +389,7 @@ fn garbage_is_an_error_or_another_message_and_never_a_panic() {
         }
         drop(decoded(&frame));
     }
-    // A list whose stated length is more than fits into memory.
+    // A list that claims more items than fit in memory.
     let claims = [3, 0, 1, 1, 1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
     assert!(decoded(&claims).is_err());
 }

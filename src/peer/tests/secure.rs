@@ -1,4 +1,4 @@
-//! Tests of connections with TLS: which members are accepted, and which are refused.
+//! Tests of peer connections over TLS: who is accepted and who is rejected.
 
 use std::io::{self, Read as _, Write};
 
@@ -22,7 +22,7 @@ impl Signer {
         Signer { directory, authority }
     }
 
-    /// The settings of a member with this common name and a certificate for 127.0.0.1.
+    /// TLS settings for a member with common name `name` and a certificate for 127.0.0.1.
     fn member(&self, name: &str) -> Tls {
         rules(self.directory.path(), self.pair(name, "127.0.0.1"))
     }
@@ -43,7 +43,7 @@ fn secure_listener(tls: &Tls) -> (Listener, String) {
 }
 
 #[test]
-fn members_with_certificates_talk_as_others_do() {
+fn members_exchange_messages_over_tls() {
     run(async {
         let signer = Signer::new();
         let [first, second] = ["first", "second"].map(|name| signer.member(name));
@@ -55,7 +55,7 @@ fn members_with_certificates_talk_as_others_do() {
         connected(&mut one, &mut two).await;
         talk(&mut one, &mut two).await;
 
-        // More than the socket accepts at once, so the rest is sent when it can be written again.
+        // More than the socket buffer holds, so the rest is sent once it becomes writable.
         let has = |index| PeerMessage::SendEntries {
             lane: LaneId(0),
             term: 1,
@@ -73,7 +73,7 @@ fn members_with_certificates_talk_as_others_do() {
 }
 
 #[test]
-fn a_member_that_does_not_prove_who_it_is_is_refused() {
+fn an_unauthenticated_member_is_rejected() {
     run(async {
         let (signer, stranger) = (Signer::new(), Signer::new());
         let first = signer.member("first");
@@ -86,7 +86,7 @@ fn a_member_that_does_not_prove_who_it_is_is_refused() {
         let trusted_ca_file = stranger.member("second").trusted_ca_file;
         let trusting_others = Tls { trusted_ca_file, ..second.clone() };
         for (why, listening, connecting, is_member) in [
-            ("all is right", &first, &second, true),
+            ("valid", &first, &second, true),
             ("its name is allowed", &only("second"), &second, true),
             ("another name is allowed", &only("third"), &second, false),
             ("another authority", &first, &with(stranger.pair("second", "127.0.0.1")), false),
@@ -132,13 +132,13 @@ fn plain_text_and_tls_do_not_mix() {
 }
 
 #[test]
-fn a_new_certificate_counts_without_a_restart() {
+fn a_new_certificate_takes_effect_without_a_restart() {
     run(async {
         let signer = Signer::new();
         let (first, second) = (signer.member("first"), signer.member("second"));
         let ((listener_1, url_1), (listener_2, url_2)) =
             (secure_listener(&first), secure_listener(&second));
-        // Replaces the files of the second member by a certificate for another address.
+        // Replace the second member's certificate with one for a different address.
         signer.pair("second", "10.1.2.3");
         let urls = [&url_1, &url_2];
         let mut one = Side::start_with(&members(1, &urls), 1, 11, listener_1, first);
@@ -151,7 +151,7 @@ fn a_new_certificate_counts_without_a_restart() {
 }
 
 #[test]
-fn strangers_who_say_nothing_keep_no_member_out() {
+fn idle_strangers_do_not_lock_out_a_member() {
     run(async {
         let signer = Signer::new();
         let (first, second) = (signer.member("first"), signer.member("second"));
@@ -167,7 +167,7 @@ fn strangers_who_say_nothing_keep_no_member_out() {
 }
 
 #[test]
-fn many_strangers_end_no_handshake_of_a_member() {
+fn many_strangers_cannot_abort_a_members_handshake() {
     run(async {
         let signer = Signer::new();
         let (first, second) = (signer.member("first"), signer.member("second"));
@@ -178,13 +178,17 @@ fn many_strangers_end_no_handshake_of_a_member() {
         let member = TcpStream::connect(address).expect("it listens");
         let stranger = |last| connect_from(&format!("127.0.1.{last}"), address);
         let strangers: Vec<_> = (0..=255).map(stranger).collect();
-        assert_eq!((&strangers[0]).read(&mut [0]).expect("a socket"), 0, "its handshake is ended");
+        assert_eq!(
+            (&strangers[0]).read(&mut [0]).expect("a socket"),
+            0,
+            "its handshake is aborted"
+        );
         let mut member = Connection::new(member, None).expect("a socket");
-        member.secure(&second, "127.0.0.1").expect("its handshake goes on");
+        member.secure(&second, "127.0.0.1").expect("its handshake continues");
     });
 }
 
-/// Stands for the checkpoint of a member: 3 MiB.
+/// A fake checkpoint of 3 MiB.
 #[derive(Debug)]
 struct Bytes3M;
 
@@ -206,7 +210,7 @@ impl CheckpointSource for Bytes3M {
 }
 
 #[test]
-fn a_checkpoint_goes_the_same_way() {
+fn a_checkpoint_is_copied_with_and_without_tls() {
     let signer = Signer::new();
     let (first, second) = (signer.member("first"), signer.member("second"));
     for is_secure in [false, true] {
@@ -226,7 +230,7 @@ fn a_checkpoint_goes_the_same_way() {
         let checkpoints = Checkpoints::new(&members(2, &all), LANES, Arc::new(second.clone()));
         let ask = |at| {
             let needs = Needs { at: crate::keys::Revision(at), ..Needs::default() };
-            checkpoints.ask(1, std::slice::from_ref(&url), &needs, false).expect("an answer")
+            checkpoints.ask(1, std::slice::from_ref(&url), &needs, false).expect("a response")
         };
         assert!(ask(8).is_none());
         let mut bytes = Vec::new();
