@@ -1,16 +1,15 @@
-//! Compares the answers that clients got with the history: all writes in the order of their
-//! revisions, which are read from the logs at the end of a run. The checker computes the state at
-//! every revision from the history. Then it checks that
+//! Checks client responses against the history: all writes in revision order, read from the logs at
+//! the end of a run. The checker computes the state at every revision, and verifies that:
 //!
-//! - revisions have no gaps, and the history has each acknowledged write, at its revision and
-//!   unchanged;
-//! - every answer is correct for the state at the revision in its header;
-//! - the revision of an answer is not below any revision that a client was told before the request
-//!   was made, and above it for a write. Together with the previous point, this is linearizability;
-//! - watchers got every event of their range once, in order and complete (`watched`).
+//! - Revisions have no gaps, and every acknowledged write is in the history, unchanged and at its
+//!   revision.
+//! - Every response matches the state at the revision in its header.
+//! - A response's revision is at least as high as any that a client saw before the request was
+//!   sent, and higher for a write. Together with the previous point, this is linearizability.
+//! - Watchers received every event in their range exactly once and in order (`watched`).
 //!
-//! Transactions are executed again by the same code (`txn`), on the state before them. So this
-//! checks order, atomicity and durability, but not whether a compare works correctly.
+//! Transactions are re-executed with the production code (`txn`) on the preceding state. So this
+//! checks ordering, atomicity and durability, but not the semantics of compares.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,7 +28,7 @@ use crate::request::{Answer, Error, Reply, Request};
 use crate::txn;
 use crate::txn::gathered::{Gathered, OwnedRow};
 
-/// A promise to clients that was broken.
+/// A violated guarantee.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Violation(String);
 
@@ -51,7 +50,7 @@ impl fmt::Debug for Violation {
     }
 }
 
-/// One revision of the history: its writes, and the lease whose end has caused them, if any.
+/// One revision of the history: its writes, and the lease whose revocation caused them, if any.
 #[derive(Clone)]
 pub(super) struct HistoryEntry {
     pub(super) revision: Revision,
@@ -99,7 +98,6 @@ impl States {
         Revision(self.at.len() as i64 - 1)
     }
 
-    /// Adds the next revision.
     pub(super) fn push(&mut self, writes: Vec<Write>) {
         let revision = self.newest().next();
         let mut rows = self.at.last().expect("revision 1 at least").clone();
@@ -108,7 +106,7 @@ impl States {
         self.writes.insert(revision, writes);
     }
 
-    /// Executes a transaction after revision `before`. Returns its answer, and what it writes.
+    /// Executes a transaction on the state at `before`. Returns its response and its writes.
     pub(super) fn execute(
         &self,
         txn: &pb::TxnRequest,
@@ -126,17 +124,17 @@ impl States {
                 model.past.insert(revision, self.at(revision)?.clone());
             }
         }
-        let plan = txn::plan(&model, txn)
-            .map_err(|refusal| Violation::new(format!("it should have been refused: {refusal}")))?;
+        let plan = txn::plan(&model, txn).map_err(|refusal| {
+            Violation::new(format!("it should have been rejected: {refusal}"))
+        })?;
         let executed = txn::execute(&mut model, txn, &plan, &mut || before.next());
         Ok((executed.response, model.writes.to_vec()))
     }
 
     pub(super) fn at(&self, revision: Revision) -> Result<&Rows, Violation> {
-        usize::try_from(revision.0)
-            .ok()
-            .and_then(|at| self.at.get(at))
-            .ok_or_else(|| Violation::new(format!("revision {revision} was told but is lost")))
+        usize::try_from(revision.0).ok().and_then(|at| self.at.get(at)).ok_or_else(|| {
+            Violation::new(format!("revision {revision} was acknowledged but is lost"))
+        })
     }
 }
 
@@ -170,7 +168,7 @@ pub(super) fn to_kv(key: &Bytes, row: &OwnedRow) -> KeyValue {
     }
 }
 
-/// The leases that a request names.
+/// The leases that a request refers to.
 fn leases_of(request: &Request) -> Vec<LeaseId> {
     match request {
         Request::LeaseGrant { id, .. }
@@ -190,14 +188,14 @@ pub(super) fn held(rows: &Rows, lease: LeaseId) -> impl Iterator<Item = &Bytes> 
 struct Asked {
     request: Request,
     when: Moment,
-    /// The leases that the request names, with the time until which each had to live.
+    /// The request's leases, each with the time until which it was guaranteed to live.
     leases: Vec<(LeaseId, Option<u64>)>,
-    /// The newest revision that any client had been told when the request was made.
+    /// The highest revision any client had seen when the request was sent.
     floor: Revision,
     answer: Option<Answer>,
 }
 
-/// Collects the requests of clients and their answers.
+/// Records client requests and their responses.
 #[derive(Default)]
 pub(super) struct Checker {
     asked: BTreeMap<u64, Asked>,
@@ -207,7 +205,7 @@ pub(super) struct Checker {
     leases: Leases,
     /// Whether the cluster always has one member.
     is_alone: bool,
-    /// Number of requests and answers so far.
+    /// Number of requests and responses so far.
     order: u64,
 }
 
@@ -240,12 +238,13 @@ impl Checker {
         self.asked.get(&id).map(|asked| &asked.request)
     }
 
-    /// Forgets a request whose client has lost its connection. In a cluster, it may still be on its way to the leader.
+    /// Discards a request whose client has disconnected. In a cluster, it may still be on its way
+    /// to the leader.
     pub(super) fn disconnected(&mut self, id: u64, now_ms: u64) {
         if self.is_alone { self.lost(id, now_ms) } else { drop(self.asked.remove(&id)) }
     }
 
-    /// Forgets a request that will not be executed any more.
+    /// Discards a request that will never execute.
     pub(super) fn lost(&mut self, id: u64, now_ms: u64) {
         let now = self.moment(now_ms);
         if let Some(Asked { request: Request::LeaseRevoke { id, .. }, .. }) = self.asked.remove(&id)
@@ -254,7 +253,7 @@ impl Checker {
         }
     }
 
-    /// Whether a client has got an answer to a request, and no error.
+    /// Whether the request has succeeded.
     pub(super) fn is_answered(&self, id: u64) -> bool {
         self.asked.get(&id).is_some_and(|asked| asked.answer.is_some())
     }
@@ -269,20 +268,20 @@ impl Checker {
         answer: Result<Answer, Error>,
         now_ms: u64,
     ) -> Result<(), Violation> {
-        self.told_of_leases(id, &answer, now_ms)?;
+        self.check_lease_response(id, &answer, now_ms)?;
         match answer {
             Ok(answer) => {
                 let asked = self.asked.get_mut(&id).expect("asked before");
                 let is_fresh = match &asked.request {
                     Request::Range(range) => !range.serializable,
-                    // Each member answers this from its own state, at the revision that it has
+                    // Each member serves this from its own state, at whatever revision it has
                     // reached.
                     Request::HashKv { .. } => self.is_alone,
                     _ => true,
                 };
                 if is_fresh && answer.revision < asked.floor {
                     return Err(Violation::new(format!(
-                        "{:?} was answered at {} though {} was told before",
+                        "{:?} returned revision {}, but {} was seen earlier",
                         asked.request, answer.revision, asked.floor
                     )));
                 }
@@ -299,15 +298,15 @@ impl Checker {
             ) => {
                 self.lost(id, now_ms);
             }
-            // The request may have been executed, or may be executed later. This is also true for a
-            // revocation, so nothing is expected of its lease any more.
+            // The request may have executed, or may still do so. If it is a revocation, nothing
+            // more is expected of its lease.
             Err(Error::LeaderChanged | Error::Timeout) => drop(self.asked.remove(&id)),
-            Err(error) => return Err(Violation::new(format!("answered with {error}"))),
+            Err(error) => return Err(Violation::new(format!("unexpected error: {error}"))),
         }
         Ok(())
     }
 
-    fn told_of_leases(
+    fn check_lease_response(
         &mut self,
         id: u64,
         answer: &Result<Answer, Error>,
@@ -372,13 +371,13 @@ impl Checker {
         watched.heard(response)
     }
 
-    /// Called when all work is finished: watchers must have got all events up to `watermark`.
+    /// Called once the cluster is idle. Watchers must have received all events up to `watermark`.
     pub(super) fn at_rest(&mut self, watermark: Revision) -> Result<(), Violation> {
         self.newest_told = self.newest_told.max(watermark);
         self.watched.values_mut().try_for_each(|watched| watched.at_rest(watermark))
     }
 
-    /// Compares all answers and events with the history.
+    /// Checks all responses and events against the history.
     pub(super) fn finish(&self, history: &[HistoryEntry]) -> Result<(), Violation> {
         let states = States::new(history)?;
         states.at(self.newest_told)?;
@@ -399,7 +398,7 @@ fn same<T: PartialEq + fmt::Debug>(what: &str, told: &T, expected: &T) -> Result
     if told == expected {
         return Ok(());
     }
-    Err(Violation::new(format!("{what}: told {told:?}, expected {expected:?}")))
+    Err(Violation::new(format!("{what}: got{told:?}, expected {expected:?}")))
 }
 
 /// The request as a transaction, if it is a write or a transaction.
@@ -415,7 +414,7 @@ pub(super) fn as_txn(request: &Request) -> Option<pb::TxnRequest> {
     Some(pb::TxnRequest { success, ..Default::default() })
 }
 
-/// The answer as the answer to a transaction.
+/// The reply as a transaction response.
 fn as_response(reply: &Reply) -> Option<pb::TxnResponse> {
     let response = match reply {
         Reply::Txn(txn) => return Some(txn.clone()),
@@ -458,7 +457,7 @@ fn check(
         }
         (Request::LeaseTimeToLive { id, .. }, Reply::TimeToLive { ttl_s, keys, .. }) => {
             let held: Vec<Bytes> = held(states.at(at)?, *id).cloned().collect();
-            // If the lease does not exist, the answer has no keys, and none may be attached to it.
+            // A nonexistent lease reports no keys, and none may be attached to it.
             let what = if *ttl_s < 0 { "keys of a lease that is gone" } else { "keys of a lease" };
             same(what, keys, &held)
         }
@@ -490,7 +489,7 @@ fn check_txn(
     let (mut response, writes) = states.execute(txn, before, leases)?;
     strip_headers(&mut told);
     strip_headers(&mut response);
-    same("answer", &told, &response)?;
+    same("response", &told, &response)?;
     if wrote {
         same("writes", &states.writes.get(&at), &Some(&writes))?;
     }
@@ -529,9 +528,9 @@ fn modified(kv: &KeyValue) -> Revision {
     Revision(kv.mod_revision)
 }
 
-/// The result of HashKV for revision `at`, after a compaction at `compacted`. Of the writes up to
-/// the compaction, only those count whose value is still there at `at`. If no key has a value at
-/// `at`, those count whose value was there at the compaction.
+/// The expected HashKV result at revision `at`, after a compaction at `compacted`. Writes up to the
+/// compaction count only if their value is still live at `at`. If no key is live at `at`, those
+/// that were live at the compaction count instead.
 fn digest(states: &States, at: Revision, compacted: Revision) -> u32 {
     let values_at = |at: Revision| {
         let mut newest = BTreeMap::new();

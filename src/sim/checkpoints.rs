@@ -1,5 +1,5 @@
-//! The checkpoints of a simulated member. The seed decides when a checkpoint is finished, and
-//! whether it fails. A published checkpoint survives every crash.
+//! A simulated member's checkpoints. The seed decides when a checkpoint completes, and whether it
+//! fails. A published checkpoint survives any crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::mvcc::build::Memory;
 use crate::release::Release;
 use crate::replay::CheckpointState;
 
-/// The checkpoint directory of a member.
+/// A member's checkpoint directory.
 #[derive(Default, Clone)]
 pub(super) struct Checkpoints {
     building: Option<Box<CheckpointBuild>>,
     manifest: Option<Vec<u8>>,
     files: BTreeMap<u64, Arc<Vec<u8>>>,
     next: u64,
-    /// Whether a block was damaged.
+    /// Whether a block has been corrupted.
     is_damaged: bool,
 }
 
@@ -40,12 +40,12 @@ impl Checkpoints {
         self.building.as_ref().map(|build| build.at)
     }
 
-    /// Ends the build without a checkpoint.
+    /// Aborts the build.
     pub(super) fn fail(&mut self) {
         self.building = None;
     }
 
-    /// Flips a bit in a block of the newest checkpoint. Returns false if there is none.
+    /// Flips a bit in a block of the latest checkpoint. Returns false if there is no block.
     pub(super) fn damage(&mut self, random: &mut Random) -> bool {
         let blocks = self.manifest().map_or(Vec::new(), |manifest| manifest.blocks);
         if blocks.is_empty() {
@@ -58,7 +58,8 @@ impl Checkpoints {
         true
     }
 
-    /// Finishes and publishes the checkpoint that is being built. `None` if the old one has a damaged block.
+    /// Completes and publishes the checkpoint being built. Returns `None` if the old one has a
+    /// corrupt block.
     pub(super) fn finish(&mut self) -> Option<Arc<Base>> {
         let build = self.building.take().expect("something is being built");
         self.next += 1;
@@ -80,30 +81,30 @@ impl Checkpoints {
         Some(Manifest::decode(bytes).expect("as it was written"))
     }
 
-    /// The state with which a start begins; `None` if this release does not know its format.
+    /// The state to recover from, or `None` if this release cannot read the checkpoint.
     pub(super) fn known(&self) -> Option<CheckpointState> {
         let Some(bytes) = &self.manifest else { return Some(CheckpointState::default()) };
         let manifest = Manifest::decode(bytes).ok()?;
         CheckpointState::of(&manifest).ok()
     }
 
-    /// Whether members of `release` can read the newest checkpoint.
+    /// Whether `release` can read the latest checkpoint.
     pub(super) fn is_for(&self, release: Release) -> bool {
         self.manifest().is_none_or(|manifest| manifest.release() <= release)
     }
 
-    /// The revision of the newest checkpoint.
+    /// The latest checkpoint's revision.
     pub(super) fn at(&self) -> Revision {
         self.manifest().map_or(Revision::FIRST, |manifest| manifest.at)
     }
 
-    /// Per lane the last entry in the newest checkpoint.
+    /// The latest checkpoint's cut index for each lane.
     pub(super) fn cuts(&self) -> Option<Vec<u64>> {
         self.manifest().map(|manifest| manifest.cuts.iter().map(|cut| cut.index).collect())
     }
 
-    /// Continues from the newest checkpoint of another member. Returns whether the keys are now those of the other one, or
-    /// `None` if that checkpoint does not have what this member needs. `watermark` is that of the other member.
+    /// Joins in another member's latest checkpoint, given that member's `watermark`. Returns
+    /// whether its keys were adopted, or `None` if it lacks what this member needs.
     pub(super) fn take(
         &mut self,
         theirs: &Checkpoints,
@@ -122,7 +123,7 @@ impl Checkpoints {
         Some(is_theirs)
     }
 
-    /// The state with which a start begins.
+    /// Loads the state to recover from.
     pub(super) fn load(&self) -> (CheckpointState, Option<Arc<Base>>) {
         let Some(manifest) = self.manifest() else { return (CheckpointState::default(), None) };
         let checkpoint = CheckpointState::of(&manifest).expect("records of this release");

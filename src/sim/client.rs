@@ -1,5 +1,4 @@
-//! Generates the requests of clients. They use few keys and leases, so that requests often
-//! conflict.
+//! Generates client requests. They use few keys and leases, so that they often conflict.
 
 use std::sync::Arc;
 
@@ -14,7 +13,7 @@ use super::Random;
 use crate::keys::LeaseId;
 use crate::request::Request;
 
-/// The keys that clients use. Moved ranges begin and end at these keys.
+/// The keys that clients use. Moved ranges start and end at these keys.
 pub(super) const KEYS: [&str; 8] = ["a", "b", "c", "d", "m", "n", "x", "y"];
 
 /// Clients use the leases from 1 to this number.
@@ -40,7 +39,7 @@ fn range(random: &mut Random) -> (Bytes, Bytes) {
     }
 }
 
-/// As [`range`], but rarely an inverted range, which has no keys. Watches do not use it.
+/// Like [`range`], but occasionally inverted and thus empty. Not used for watches.
 fn any_range(random: &mut Random) -> (Bytes, Bytes) {
     match range(random) {
         (key, range_end) if range_end > key && random.one_in(8) => (range_end, key),
@@ -49,7 +48,7 @@ fn any_range(random: &mut Random) -> (Bytes, Bytes) {
 }
 
 fn put(random: &mut Random, value: u64, plain: bool) -> pb::PutRequest {
-    // Some values are so long that the records of a turn need several groups in the log.
+    // Make some values large enough that a turn's records span several groups in the log.
     let copies = if random.one_in(12) { 500 } else { 1 };
     let mut put = pb::PutRequest {
         key: key(random),
@@ -159,16 +158,16 @@ fn txn(random: &mut Random, value: u64, newest: i64) -> pb::TxnRequest {
     }
 }
 
-/// The requests that the clients of a run prefer.
+/// The kind of requests that a run favors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Workload {
     /// All kinds of requests.
     All,
-    /// Grant and revoke leases, and attach keys to them. These operations take several steps on
-    /// several shards, so many of them are needed for conflicts in every step.
+    /// Grant and revoke leases, and attach keys to them. These operations take several steps across
+    /// shards, so it takes many to hit a conflict at every step.
     Leases,
-    /// Write one key at a time, while ranges rarely move. Then each lane has all writes of its
-    /// keys, so that a start need not combine the drafts of several lanes (see `replay`).
+    /// Write one key at a time, with few range moves. Each lane then holds all writes to its keys,
+    /// so recovery need not merge drafts (see `replay`).
     SingleKeys,
     /// Compact often, and read revisions that will soon be compacted.
     OldRevisions,
@@ -185,8 +184,8 @@ impl Workload {
     }
 }
 
-/// Returns a request that passes the checks of the API. `value` is different each time. `newest` is
-/// a revision that is known to exist.
+/// Generates a request that passes API validation. `value` must be unique, and `newest` is a
+/// revision known to exist.
 pub(super) fn request(random: &mut Random, workload: Workload, value: u64, newest: i64) -> Request {
     if workload == Workload::Leases && random.one_in(2) {
         return about_leases(random, value);
@@ -216,7 +215,7 @@ pub(super) fn request(random: &mut Random, workload: Workload, value: u64, newes
     }
 }
 
-/// Renews one to three leases, which can be the same.
+/// Renews one to three leases, possibly with duplicates.
 fn keep_alive(random: &mut Random) -> Request {
     Request::LeaseKeepAlive { ids: (0..1 + random.below(3)).map(|_| lease(random)).collect() }
 }
@@ -227,7 +226,7 @@ fn about_the_past(random: &mut Random, newest: i64) -> Request {
         0 | 1 => Request::Compact { revision, physical: random.one_in(2) },
         2 | 3 => Request::HashKv { revision: 0 },
         _ => {
-            // The range has no end, so that it usually includes keys of several cores.
+            // Leave the range open-ended, so that it usually spans several cores.
             let (key, range_end) = (key(random), Bytes::from_static(b"\0"));
             Request::Range(pb::RangeRequest { key, range_end, revision, ..Default::default() })
         }
@@ -271,7 +270,6 @@ fn leased(random: &mut Random, value: u64) -> pb::PutRequest {
     pb::PutRequest { lease: lease(random).0, ..put(random, value, true) }
 }
 
-/// Returns a request to watch a range.
 pub(super) fn watch(random: &mut Random, newest: i64) -> pb::WatchCreateRequest {
     let (key, range_end) = range(random);
     let start_revision = match random.below(3) {

@@ -1,13 +1,13 @@
-//! Checks that leases live long enough. When a grant or a renewal is acknowledged, the lease must
-//! live for its whole time, counted from the request, unless a client asks to revoke it. If there
-//! was no acknowledgement, or a revocation at the same time, nothing is expected.
+//! Checks that leases do not expire early. Once a grant or renewal is acknowledged, the lease must
+//! live for its full TTL, counted from the request, unless a client revokes it. Nothing is expected
+//! without an acknowledgement, or with a concurrent revocation.
 
 use std::collections::BTreeMap;
 
 use super::check::Violation;
 use crate::keys::LeaseId;
 
-/// A point in time, and its position in the order of all requests and answers.
+/// A point in time, with its position among all requests and responses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     pub(super) now_ms: u64,
@@ -16,18 +16,17 @@ pub(super) struct Moment {
 
 /// What is expected of one lease.
 #[derive(Default)]
-struct Expected {
+struct LeaseGuarantee {
     /// The lease must live at least until then.
     until_ms: Option<u64>,
-    /// Number of revocations that have not ended.
+    /// Number of revocations in flight.
     revoking: usize,
-    /// When the last revocation was requested or ended, as [`Moment::order`].
+    /// When a revocation last started or finished, as a [`Moment::order`].
     last_revocation: u64,
 }
 
-/// What is expected of all leases.
 #[derive(Default)]
-pub(super) struct Leases(BTreeMap<LeaseId, Expected>);
+pub(super) struct Leases(BTreeMap<LeaseId, LeaseGuarantee>);
 
 impl Leases {
     pub(super) fn revoke_asked(&mut self, id: LeaseId, now: Moment) {
@@ -37,14 +36,14 @@ impl Leases {
         expected.last_revocation = now.order;
     }
 
-    /// A revocation was executed or refused, or was lost in a crash.
+    /// Records that a revocation was executed, rejected, or lost in a crash.
     pub(super) fn revoke_ended(&mut self, id: LeaseId, now: Moment) {
         let expected = self.0.entry(id).or_default();
         expected.revoking -= 1;
         expected.last_revocation = now.order;
     }
 
-    /// A grant or renewal, which was requested at `asked`, is acknowledged.
+    /// Records the acknowledgement of a grant or renewal that was requested at `asked`.
     pub(super) fn lives(&mut self, id: LeaseId, ttl_s: i64, asked: Moment) {
         let expected = self.0.entry(id).or_default();
         if expected.revoking == 0 && expected.last_revocation < asked.order {
@@ -53,13 +52,13 @@ impl Leases {
         }
     }
 
-    /// The time until which a lease must live, as far as known now.
+    /// The time until which the lease is currently guaranteed to live.
     pub(super) fn until_ms(&self, id: LeaseId) -> Option<u64> {
         self.0.get(&id)?.until_ms
     }
 
-    /// Checks an answer: the lease has `left_s` seconds left, or does not exist (`None`). The
-    /// client asked at `asked`, when the lease had to live until `until_ms`.
+    /// Checks a response saying that the lease has `left_s` seconds left, or does not exist
+    /// (`None`). When the request was sent at `asked`, the lease had to live until `until_ms`.
     pub(super) fn told(
         &self,
         id: LeaseId,
@@ -77,6 +76,6 @@ impl Leases {
         if is_enough || self.0[&id].last_revocation > asked.order {
             return Ok(());
         }
-        Err(Violation::new(format!("{id:?} has {left_s:?} s left, and was to have {left_ms} ms")))
+        Err(Violation::new(format!("{id:?} has {left_s:?} s left, but should have {left_ms} ms")))
     }
 }

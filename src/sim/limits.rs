@@ -1,4 +1,4 @@
-//! Checks how much memory and log each member needs while clients write as fast as they can.
+//! Checks each member's memory and log usage while clients write at full speed.
 
 use std::collections::BTreeMap;
 
@@ -11,25 +11,25 @@ use super::member::Member;
 use crate::keys::Revision;
 use crate::request::Request;
 
-/// Memory for a version, besides key and value.
+/// Memory overhead of a version, beyond its key and value.
 const VERSION_BYTES: u64 = 110;
 
-/// `wal/` has at most twice the size that makes a checkpoint due, and this.
+/// `wal/` may grow to twice the checkpoint threshold, plus this.
 const LOG_MORE_BYTES: u64 = 128 << 20;
 
-/// The sizes that decide when a member makes a checkpoint, and those of its logs.
+/// A member's checkpoint thresholds and log sizes.
 #[derive(Clone, Copy)]
 pub(super) struct Sizes {
-    /// Bytes of log after which a checkpoint is made.
+    /// Log bytes that trigger a checkpoint.
     pub(super) log_bytes: u64,
-    /// Bytes of new versions after which it is made.
+    /// Bytes of new versions that trigger a checkpoint.
     pub(super) memory_bytes: u64,
     pub(super) segment_bytes: usize,
     pub(super) group_bytes: usize,
 }
 
 impl Sizes {
-    /// So small that there are many checkpoints.
+    /// Small enough for frequent checkpoints.
     pub(super) fn small(random: &mut Random) -> Sizes {
         let log_bytes = 16_000 << random.below(8);
         Sizes {
@@ -40,8 +40,8 @@ impl Sizes {
         }
     }
 
-    /// For clients that write as fast as they can. The log is used up first if they write long values, and the memory if they
-    /// write short ones.
+    /// Sizes for load runs. With large values the log threshold is hit first, and with small ones
+    /// the memory threshold.
     pub(super) fn large(has_long_values: bool) -> Sizes {
         let (log_bytes, memory_bytes) =
             if has_long_values { (8 << 20, 256 << 20) } else { (256 << 20, 4 << 20) };
@@ -53,16 +53,16 @@ impl Sizes {
     }
 }
 
-/// What clients have written.
+/// The memory needed by the clients' writes.
 #[derive(Default)]
 pub(super) struct Written {
-    /// By request, the memory that its versions need.
+    /// The memory that each in-flight request's versions need.
     asked: BTreeMap<u64, u64>,
     versions: BTreeMap<Revision, u64>,
 }
 
 impl Written {
-    /// A client sends a request. Returns the memory that its versions need.
+    /// Records a request, and returns the memory that its versions need.
     pub(super) fn asked(&mut self, id: u64, request: &Request) -> u64 {
         let put = |put: &pb::PutRequest| VERSION_BYTES + (put.key.len() + put.value.len()) as u64;
         let bytes = match request {
@@ -80,18 +80,18 @@ impl Written {
         bytes
     }
 
-    /// The newest revision that a client was told.
+    /// The latest acknowledged revision.
     pub(super) fn newest(&self) -> Revision {
         self.versions.last_key_value().map_or(Revision::FIRST, |(at, _)| *at)
     }
 
-    /// The answer to a request.
+    /// Records a response.
     pub(super) fn told(&mut self, id: u64, at: Option<Revision>) {
         let bytes = self.asked.remove(&id).filter(|bytes| *bytes > 0);
         self.versions.extend(at.zip(bytes));
     }
 
-    /// Checks the memory and the logs of a member.
+    /// Checks a member's memory and log usage.
     pub(super) fn check(&self, member: &Member) -> Result<(), Violation> {
         let Sizes { log_bytes: due_log, memory_bytes: due_memory, .. } = member.sizes;
         let from = member.checkpoints.at().next();
@@ -99,7 +99,8 @@ impl Written {
         let memory: u64 = self.versions.range(from..=upto).map(|(_, bytes)| bytes).sum();
         let log = member.log_bytes();
         let entries: u64 = member.cores.iter().map(|core| core.engine.entry_bytes()).sum();
-        // A checkpoint is due at an eighth of the memory of the process, so this is half of it.
+        // A checkpoint is due at an eighth of the process's memory, so this limit is half of that
+        // memory.
         if memory > 4 * due_memory {
             return Err(Violation::new(format!(
                 "member {} has {memory} bytes of versions",

@@ -1,4 +1,4 @@
-//! One member: its cores, its checkpoints, and its logs, on disks that tear writes and fail.
+//! A simulated member: its cores, checkpoints and logs, on disks that tear writes and fail.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use crate::release::Release;
 use crate::replay::{Item, recover, recover_drafted};
 use crate::watch::HubConfig;
 
-/// Number of logs. The number of cores can differ at each start.
+/// Number of logs. The core count can change on every restart.
 pub(super) const DISKS: usize = 3;
 
-/// The size of a piece of a range move. A key with several versions needs more than one piece.
+/// Chunk size for range moves. A key with several versions spans several chunks.
 const PIECE_BYTES: usize = 200;
 
-/// How far the turn of a core is.
+/// A core's progress through its turn.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub(super) enum Phase {
     Resting,
@@ -47,12 +47,11 @@ pub(super) struct Core {
     pub(super) inputs: VecDeque<Input>,
     pub(super) inbox: VecDeque<(CoreId, CoreMessage)>,
     pub(super) woken: bool,
-    /// Whether the core has begun to serve clients.
+    /// Whether the core has started serving clients.
     pub(super) is_open: bool,
     pub(super) fx: Effects,
     pub(super) mesh: VecDeque<(CoreId, CoreMessage)>,
-    /// Turns whose records are not durable yet: the sequence of the last record, and the number of
-    /// the turn.
+    /// Turns whose records are not yet durable, as (last record's sequence number, turn number).
     unpersisted: VecDeque<(u64, u64)>,
     /// How many bytes the log had written at the last tick.
     logged_bytes: u64,
@@ -89,10 +88,8 @@ impl Core {
         Ok(())
     }
 
-    /// Runs the next step of a turn, up to its effects.
-    ///
-    /// # Errors
-    /// The log has failed, so the member has to stop.
+    /// Runs the next step of a turn, short of its effects. If the log has failed, the member must
+    /// stop.
     pub(super) fn run(&mut self, trace: Trace) -> Result<(), cored_wal::Error> {
         let now_ms = trace.now_ms;
         self.complete_log()?;
@@ -126,30 +123,29 @@ impl Core {
     }
 }
 
-/// A member of the cluster.
 pub(super) struct Member {
-    /// The member id, which is also its id in Raft.
+    /// The member ID, which is also its Raft ID.
     pub(super) id: u64,
-    /// The configuration of its first start.
+    /// The initial membership.
     configuration: Configuration,
-    /// The mark of its data directory.
+    /// The directory ID.
     mark: u64,
-    /// The newest list of members that its driver knows.
+    /// The latest membership known to the driver.
     pub(super) list: Configuration,
-    /// The release of this process, and that of the next start.
+    /// The running release, and the one that the next restart will use.
     pub(super) release: Release,
     pub(super) binary: Release,
-    /// Whether it was replaced by the older release before it was ready for that.
+    /// Whether it was downgraded before it was ready.
     pub(super) is_too_early: bool,
-    /// The releases of the members that this process was connected with.
+    /// The releases of the peers this process has connected with.
     pub(super) releases: BTreeMap<u64, Release>,
-    /// Whether the member was removed from the cluster, or was refused because it has lost its disk.
+    /// Whether it was removed from the cluster, or rejected after losing its disk.
     pub(super) is_removed: bool,
-    /// Whether its checkpoint was replaced by that of another member. It stops then, which takes some time.
+    /// Whether its checkpoint was replaced by another member's. It then stops, after a delay.
     pub(super) is_replaced: bool,
-    /// If the member is being stopped: the cores that have finished their work.
+    /// During shutdown, the cores that have drained.
     pub(super) stopping: Option<BTreeSet<usize>>,
-    /// A member that stops ends at this time in any case.
+    /// The deadline for shutdown.
     pub(super) stop_by_ms: u64,
     lanes: u16,
     pub(super) order: Arc<Order>,
@@ -157,15 +153,14 @@ pub(super) struct Member {
     pub(super) disks: Vec<MemoryDisk>,
     pub(super) checkpoints: Checkpoints,
     pub(super) sizes: Sizes,
-    /// The history up to the revision of the newest checkpoint. The logs may not have it any more.
+    /// The history up to the latest checkpoint, which the logs may no longer hold.
     remembered: Vec<HistoryEntry>,
-    /// Index of a disk that is much slower than the others; `DISKS` for none.
+    /// Index of a disk that is much slower than the others, or `DISKS` for none.
     pub(super) slow_disk: usize,
-    /// Whether its disks are full.
     pub(super) is_full: bool,
-    /// While this is set, no write to its disks ends.
+    /// While set, no disk write completes.
     pub(super) disks_hang: bool,
-    /// While this is set, no checkpoint is finished.
+    /// While set, no checkpoint completes.
     pub(super) builds_hang: bool,
 }
 
@@ -177,7 +172,7 @@ impl Member {
         sizes: Sizes,
         random: &mut Random,
     ) -> Member {
-        // As in the file `identity`, which has no marks of the others.
+        // Like the `identity` file, which lacks the other members' directory IDs.
         let configuration =
             Configuration { marks: BTreeMap::new(), birth: 0, ..configuration.clone() };
         Member {
@@ -207,8 +202,8 @@ impl Member {
         }
     }
 
-    /// Opens all logs and creates the cores, whose number can differ from the last start. Returns
-    /// the members of the cluster, if the logs or the checkpoint have them.
+    /// Opens all logs and creates a random number of cores. Returns the membership, if the logs or
+    /// the checkpoint contain one.
     pub(super) fn start(
         &mut self,
         plan: Plan,
@@ -312,20 +307,20 @@ impl Member {
         known
     }
 
-    /// The member begins again with an empty disk, under its old number.
+    /// Resets the member to an empty disk, keeping its ID.
     pub(super) fn lose_disk(&mut self, random: &mut Random) {
         let Member { id, configuration, lanes, sizes, binary, .. } = &*self;
         let empty = Member::new(*id, configuration, *lanes, *sizes, random);
         *self = Member { binary: *binary, ..empty };
     }
 
-    /// What the member tells when it connects.
+    /// The directory ID and incarnation ID that the member sends when connecting.
     pub(super) fn marks(&self) -> Marks {
         Marks { own: self.mark, birth: self.list.birth }
     }
 
-    /// Decides as the driver does whether another member can connect. Tells the engine a mark that the list does not
-    /// have.
+    /// Decides, like the driver, whether to accept a peer. Reports the peer's directory ID to the
+    /// engine if the membership lacks it.
     pub(super) fn accepts(&mut self, from: u64, theirs: Marks) -> Result<(), Unfit> {
         let checked = check_marks(&self.list, from, theirs);
         let is_new = !self.list.marks.contains_key(&from);
@@ -335,7 +330,7 @@ impl Member {
         checked
     }
 
-    /// Adds to the trace that this member was started.
+    /// Traces this member's startup.
     pub(super) fn say_started(&self, trace: Trace) {
         let (cores, lanes) = (self.cores.len(), self.lanes);
         let at = self.order.watermark();
@@ -343,8 +338,8 @@ impl Member {
         trace.line(Who::Member(self.id), what);
     }
 
-    /// Continues from the newest checkpoint of another member, if it has what this one needs. Returns whether it has. The
-    /// caller then restarts this member.
+    /// Adopts another member's latest checkpoint if it has what this member needs, and returns
+    /// whether it did. The caller then restarts this member.
     pub(super) fn take_checkpoint(
         &mut self,
         (checkpoints, remembered): &(Checkpoints, Vec<HistoryEntry>),
@@ -358,12 +353,12 @@ impl Member {
         taken.is_some()
     }
 
-    /// The newest checkpoint, and the history up to its revision.
+    /// The latest checkpoint, and the history up to it.
     pub(super) fn checkpoint(&self) -> (Checkpoints, Vec<HistoryEntry>) {
         (self.checkpoints.clone(), self.remembered.clone())
     }
 
-    /// Another program fills the disks, except for the space of so many segments for each log.
+    /// Fills the disks, as another application might, leaving room for `segments` segments per log.
     pub(super) fn fill_disks(&mut self, segments: usize, trace: Trace) {
         trace.line(Who::Member(self.id), format_args!("has full disks"));
         for disk in &self.disks {
@@ -375,12 +370,12 @@ impl Member {
         self.cores[0].inputs.push_back(Input::Full(true));
     }
 
-    /// The size of all logs.
+    /// Total size of all logs.
     pub(super) fn log_bytes(&self) -> u64 {
         self.disks.iter().map(used_bytes).sum::<usize>() as u64
     }
 
-    /// The disks have space again.
+    /// Undoes [`Member::fill_disks`].
     pub(super) fn free_disks(&mut self, trace: Trace) {
         if !std::mem::take(&mut self.is_full) {
             return;
@@ -388,13 +383,13 @@ impl Member {
         trace.line(Who::Member(self.id), format_args!("has space on its disks again"));
         self.disks.iter().for_each(|disk| disk.set_capacity(None));
         for core in &mut self.cores {
-            // The core's next step returns the error again.
+            // Any error resurfaces in the core's next step.
             let _ = core.log.try_again();
         }
         self.cores[0].inputs.push_back(Input::Full(false));
     }
 
-    /// Writes what the logs have not written yet, as a member does when all of its cores have finished their work.
+    /// Flushes and closes the logs, as a member does once all its cores have drained.
     pub(super) fn close_logs(&mut self) {
         for disk in &self.disks {
             disk.set_odds(Odds::default());
@@ -402,12 +397,12 @@ impl Member {
             disk.set_capacity(None);
             disk.finish_all();
         }
-        // A log that has failed before is like one after a crash.
+        // A log that failed earlier is left as if after a crash.
         self.cores.drain(..).for_each(|core| drop(core.log.close()));
     }
 
-    /// Whether the release of the next start knows all formats in the logs and in the checkpoint. Otherwise, it ends with
-    /// code 16, and changes nothing.
+    /// Whether the next restart's release can read the logs and the checkpoint. If not, the real
+    /// binary exits with code 16 and changes nothing.
     pub(super) fn can_start(&self) -> bool {
         self.binary.run(|| {
             let Some(checkpoint) = self.checkpoints.known() else { return false };
@@ -417,13 +412,13 @@ impl Member {
         })
     }
 
-    /// Ends the process, or lets the power fail.
+    /// Kills the process, or cuts the power.
     pub(super) fn crash(&mut self, how: Crash) {
         self.disks = self.disks.iter().map(|disk| disk.crash(how)).collect();
         self.checkpoints.fail();
         self.is_replaced = false;
         self.cores.clear();
-        // The next process finds space.
+        // The disks have space again after a restart.
         self.is_full = false;
         self.stopping = None;
     }
@@ -444,7 +439,7 @@ impl Member {
         self.cores[0].inputs.push_back(Input::Built(built));
     }
 
-    /// All writes up to revision `upto`, in the order of their revisions.
+    /// All writes up to revision `upto`, in revision order.
     pub(super) fn history(&self, upto: Revision) -> Vec<HistoryEntry> {
         let mut history = self.remembered.clone();
         let seen = history.last().map(|entry| entry.revision);
@@ -453,8 +448,8 @@ impl Member {
         history
     }
 
-    /// The writes above the newest checkpoint up to revision `upto`, in the order of their revisions.
-    /// They are read from the logs in the same way as at a start.
+    /// The writes between the latest checkpoint and revision `upto`, read from the logs as in
+    /// recovery.
     fn logged(&self, upto: Revision) -> Vec<HistoryEntry> {
         let disks: Vec<MemoryDisk> =
             self.disks.iter().map(|disk| disk.crash(Crash::Kill)).collect();
@@ -471,7 +466,7 @@ impl Member {
                 }
             }
         });
-        // The first parts of the next revision.
+        // Drop the leading parts of the next revision.
         history.retain(|entry| entry.revision <= upto);
         history
     }
@@ -500,17 +495,17 @@ fn write_records(core: &mut Core, trace: Trace) {
         core.unpersisted.push_back((sequence, turn));
     }
     core.is_open |= std::mem::take(&mut core.fx.serves);
-    // The core's next step returns the error again.
+    // Any error resurfaces in the core's next step.
     let _ = core.log.submit();
 }
 
 /// The records of each lane.
 type Records = Vec<Vec<(u8, Bytes)>>;
 
-/// A log, and the newest entry of each lane in each of its segments.
+/// A log and its segment retention state.
 type Opened = (Log<MemoryDisk>, Retained);
 
-/// Opens the logs on `disks`, and sorts their records by lane.
+/// Opens the logs on `disks`, and groups their records by lane.
 fn open(disks: &[MemoryDisk], lanes: u16, salt: u64, sizes: Sizes) -> (Records, Vec<Opened>) {
     let mut records: Records = vec![Vec::new(); usize::from(lanes)];
     let mut logs = Vec::new();

@@ -1,13 +1,14 @@
-//! Simulates a cluster in one thread: the cores of its members, their logs on disks that tear
-//! writes and fail, the network, clients, and crashes. A seed determines every choice (which core
-//! runs next, which write ends, when the power fails), so a failure can be repeated with the number
-//! of its seed. Afterwards, `check` compares everything that clients were told with a model. The
-//! simulation does not know how the engine works inside. Some clusters change their release: their
-//! members are of this release or of the next one (`Release::own`).
+//! Deterministic simulation of a whole cluster in one thread: cores, logs on faulty disks, the
+//! network, clients and crashes.
 //!
-//! The turn of a core is divided into steps, between which other cores can run, as in production:
-//! begin, process the inputs, write the records, deliver each message to another core, and carry
-//! out the other effects. This finds errors that depend on the order in which cores run.
+//! A seed determines every choice (which core runs next, which write completes, when the power
+//! fails), so any failure can be reproduced from its seed. Afterwards, `check` compares everything
+//! that clients observed with a model. The simulation treats the engine as a black box. Some runs
+//! upgrade and downgrade members between this release and the next (`Release::own`).
+//!
+//! A core's turn is split into steps, between which other cores can run, as in production: begin,
+//! process inputs, write records, deliver each cross-core message, and carry out the remaining
+//! effects. This finds bugs that depend on how cores interleave.
 
 mod check;
 mod checkpoints;
@@ -36,18 +37,14 @@ pub use world::World;
 /// The result of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// A hash of all steps: the same seed always gives the same one.
+    /// A hash of all steps, which is the same for the same seed.
     pub fingerprint: u64,
-    /// Number of answered requests.
+    /// Number of responses.
     pub answered: usize,
-    /// Number of crashes.
     pub crashes: usize,
 }
 
-/// Runs the simulation with one seed, and checks everything that clients were told.
-///
-/// # Errors
-/// [`Violation`]: the first promise that was broken.
+/// Runs one seed and checks everything that clients observed. Fails with the first violation.
 pub fn run(seed: u64, plan: Plan) -> Result<Outcome, Violation> {
     World::new(seed, plan).run()
 }

@@ -1,4 +1,4 @@
-//! The network between the members. It loses, duplicates and reorders messages.
+//! The simulated network, which drops, duplicates and reorders messages.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use super::Random;
 use super::trace::{Shown, Trace, Who};
 use crate::engine::PeerMessage;
 
-/// A message from one member to another, by their indexes.
+/// A message between two members, identified by index.
 pub(super) struct Packet {
     pub(super) from: usize,
-    /// The core of the sender.
+    /// The sending core.
     pub(super) core: usize,
     pub(super) to: usize,
     pub(super) message: PeerMessage,
@@ -17,11 +17,11 @@ pub(super) struct Packet {
 
 #[derive(Default)]
 pub(super) struct Network {
-    /// Messages that were not delivered yet.
+    /// Messages in flight.
     packets: Vec<Packet>,
-    /// Pairs of members such that messages from the first to the second are lost.
+    /// (from, to) pairs of members whose messages are dropped.
     interrupted: BTreeSet<(usize, usize)>,
-    /// The same for the messages of one core of the first member, as when one of the connections between the two has ended.
+    /// (from, core, to) triples whose messages are dropped, as when a single connection has closed.
     interrupted_cores: BTreeSet<(usize, usize, usize)>,
 }
 
@@ -34,7 +34,7 @@ impl Network {
         self.packets.push(packet);
     }
 
-    /// Takes one of the oldest messages. `None` if there is none, or if it is lost.
+    /// Takes one of the oldest messages. Returns `None` if there is none, or if it is dropped.
     pub(super) fn deliver(&mut self, random: &mut Random, trace: Trace) -> Option<Packet> {
         if self.packets.is_empty() {
             return None;
@@ -57,7 +57,7 @@ impl Network {
         Some(packet)
     }
 
-    /// Takes all messages to a member that are not lost.
+    /// Takes all deliverable messages for member `to`.
     pub(super) fn take_all(&mut self, to: usize) -> Vec<Packet> {
         let packets = std::mem::take(&mut self.packets);
         let arrives = |it: &Packet| it.to == to && self.is_connected(it);
@@ -72,23 +72,23 @@ impl Network {
             && !self.interrupted_cores.contains(&(from, core, to))
     }
 
-    /// From now on, messages from one member to another are lost.
+    /// Drops all future messages from `from` to `to`.
     pub(super) fn interrupt(&mut self, from: usize, to: usize) {
         self.interrupted.insert((from, to));
     }
 
-    /// From now on, messages from one core of a member to another member are lost.
+    /// Drops all future messages from one core of `from` to `to`.
     pub(super) fn interrupt_core(&mut self, (from, core): (usize, usize), to: usize) {
         self.interrupted_cores.insert((from, core, to));
     }
 
-    /// Ends all interruptions.
+    /// Heals all partitions.
     pub(super) fn repair(&mut self) {
         self.interrupted.clear();
         self.interrupted_cores.clear();
     }
 
-    /// Loses all messages from and to a member, whose connections have ended.
+    /// Drops all in-flight messages from and to `member`.
     pub(super) fn disconnect(&mut self, member: usize) {
         self.packets.retain(|packet| packet.from != member && packet.to != member);
     }

@@ -1,4 +1,4 @@
-//! Changes single fields of messages between members, as a member with a bug would send them.
+//! Corrupts single fields of peer messages, as a buggy member might.
 
 use std::sync::Arc;
 
@@ -11,32 +11,32 @@ use crate::lane::{Committed, Cut, RaftMessage};
 use crate::redo::Reader;
 use crate::request::{Answer, Reply};
 
-/// Changes one field of a message.
+/// Corrupts one field of a message.
 pub(super) fn spoil(message: &mut PeerMessage, random: &mut Random) {
     match message {
         PeerMessage::Raft(lane, message) => match random.below(12) {
-            0 => spoil_lane(lane, random),
-            _ => spoil_raft(message, random),
+            0 => corrupt_lane(lane, random),
+            _ => corrupt_raft(message, random),
         },
         PeerMessage::AskEntries { lane, term, commit, last } => match random.below(4) {
-            0 => spoil_lane(lane, random),
+            0 => corrupt_lane(lane, random),
             1 => number(term, random),
             2 => number(commit, random),
             _ => cut(last, random),
         },
         PeerMessage::SendEntries { lane, term, previous, entries, last } => match random.below(8) {
-            0 => spoil_lane(lane, random),
+            0 => corrupt_lane(lane, random),
             1 => number(term, random),
             2 => cut(previous, random),
             3 => cut(last, random),
-            _ => spoil_entries(entries, random),
+            _ => corrupt_entries(entries, random),
         },
         PeerMessage::NeedsCheckpoint { lane, kept } => match random.below(3) {
-            0 => spoil_lane(lane, random),
+            0 => corrupt_lane(lane, random),
             _ => number(kept, random),
         },
         PeerMessage::Members(list) => number(&mut Arc::make_mut(list).version, random),
-        PeerMessage::Frontier(frontier) => spoil_frontier(frontier, random),
+        PeerMessage::Frontier(frontier) => corrupt_frontier(frontier, random),
         PeerMessage::Forward { asker, .. } => match random.below(3) {
             0 => number(&mut asker.session, random),
             1 => asker.core.0 = random.number() as u16,
@@ -46,7 +46,7 @@ pub(super) fn spoil(message: &mut PeerMessage, random: &mut Random) {
             (0, _) => number(&mut asker.session, random),
             (1, _) => asker.core.0 = random.number() as u16,
             (2, _) => number(&mut asker.id.number, random),
-            (3, Ok(Answer { revision, .. })) => spoil_revision(revision, random),
+            (3, Ok(Answer { revision, .. })) => corrupt_revision(revision, random),
             (_, Ok(Answer { reply, .. })) => *reply = Reply::Ttl(7),
             (_, answer) => *answer = Ok(Answer { revision: Revision(3), reply: Reply::Done }),
         },
@@ -68,13 +68,13 @@ fn number(of: &mut u64, random: &mut Random) {
     };
 }
 
-fn spoil_revision(of: &mut Revision, random: &mut Random) {
+fn corrupt_revision(of: &mut Revision, random: &mut Random) {
     let mut at = of.0 as u64;
     number(&mut at, random);
     *of = Revision(at as i64);
 }
 
-fn spoil_lane(lane: &mut LaneId, random: &mut Random) {
+fn corrupt_lane(lane: &mut LaneId, random: &mut Random) {
     *lane = LaneId(random.below(6) as u16);
 }
 
@@ -82,14 +82,14 @@ fn cut(of: &mut Cut, random: &mut Random) {
     number(if random.one_in(2) { &mut of.index } else { &mut of.term }, random);
 }
 
-fn spoil_frontier(frontier: &mut Frontier, random: &mut Random) {
+fn corrupt_frontier(frontier: &mut Frontier, random: &mut Random) {
     let Frontier { epoch, at, commits, replicated } = frontier;
     let list = if random.one_in(2) { commits } else { replicated };
     let mut changed = list.to_vec();
     let place = random.index(changed.len());
     match random.below(5) {
         0 => return number(epoch, random),
-        1 => return spoil_revision(at, random),
+        1 => return corrupt_revision(at, random),
         2 => drop(changed.pop()),
         3 => changed.push(1),
         _ => number(&mut changed[place], random),
@@ -97,7 +97,7 @@ fn spoil_frontier(frontier: &mut Frontier, random: &mut Random) {
     *list = changed.into();
 }
 
-fn spoil_raft(message: &mut RaftMessage, random: &mut Random) {
+fn corrupt_raft(message: &mut RaftMessage, random: &mut Random) {
     let mut entries: Vec<_> = message.entries.iter().cloned().collect();
     match random.below(12) {
         0 => number(&mut message.term, random),
@@ -113,14 +113,14 @@ fn spoil_raft(message: &mut RaftMessage, random: &mut Random) {
                 6 => drop(entries.remove(place)),
                 7 => number(&mut entries[place].index, random),
                 8 => number(&mut entries[place].term, random),
-                _ => entries[place].data = spoil_data(&entries[place].data, random),
+                _ => entries[place].data = corrupt_data(&entries[place].data, random),
             }
         }
     }
     message.entries = entries.into();
 }
 
-fn spoil_entries(entries: &mut Vec<Committed>, random: &mut Random) {
+fn corrupt_entries(entries: &mut Vec<Committed>, random: &mut Random) {
     if entries.is_empty() {
         return;
     }
@@ -129,19 +129,20 @@ fn spoil_entries(entries: &mut Vec<Committed>, random: &mut Random) {
         0 => drop(entries.remove(place)),
         1 => number(&mut entries[place].index, random),
         2 => number(&mut entries[place].term, random),
-        _ => entries[place].data = spoil_data(&entries[place].data, random),
+        _ => entries[place].data = corrupt_data(&entries[place].data, random),
     }
 }
 
-/// Makes the records of an entry unreadable. A readable record with another content cannot be noticed.
-fn spoil_data(data: &Bytes, random: &mut Random) -> Bytes {
-    let mut spoilt = data.to_vec();
+/// Makes an entry's records undecodable. A well-formed record with different content would be
+/// undetectable.
+fn corrupt_data(data: &Bytes, random: &mut Random) -> Bytes {
+    let mut corrupted = data.to_vec();
     match random.below(3) {
-        0 => spoilt.truncate(random.index(data.len() + 1)),
-        1 => spoilt.push(random.number() as u8),
-        _ => spoilt.iter_mut().for_each(|byte| *byte = random.number() as u8),
+        0 => corrupted.truncate(random.index(data.len() + 1)),
+        1 => corrupted.push(random.number() as u8),
+        _ => corrupted.iter_mut().for_each(|byte| *byte = random.number() as u8),
     }
-    let mut reader = Reader::new(&spoilt);
+    let mut reader = Reader::new(&corrupted);
     let mut records = std::iter::from_fn(|| reader.record().transpose());
-    if records.any(|record| record.is_err()) { spoilt.into() } else { data.clone() }
+    if records.any(|record| record.is_err()) { corrupted.into() } else { data.clone() }
 }

@@ -3,36 +3,37 @@
 /// The length of a run, what can happen in it, and what it reports.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Number of random steps. After them, all work is finished without new requests or failures.
+    /// Number of random steps. After them, the cluster runs until idle, without new requests or
+    /// failures.
     pub steps: u64,
-    /// The run ends at this simulated time, without the checks that need a finished run.
+    /// The run stops at this simulated time, skipping the checks that need an idle cluster.
     pub until_ms: u64,
-    /// Number of members at the beginning.
+    /// Initial number of members.
     pub members: usize,
     /// Whether members are added and removed.
     pub changes: bool,
-    /// Whether the cluster follows another one at first, and takes over from it.
+    /// Whether the cluster starts as a standby and then takes over.
     pub follows: bool,
-    /// Whether members are replaced by those of the next release, and back. Then none is removed.
+    /// Whether members are upgraded to the next release and downgraded again. If so, none is
+    /// removed.
     pub releases: bool,
-    /// Number of clients.
     pub clients: usize,
     /// Whether processes are sometimes killed, or lose power.
     pub crashes: bool,
     /// Whether writes sometimes fail.
     pub disk_faults: bool,
-    /// Whether the first member sends messages with wrong fields. Then clients can be told anything, and only assertions
-    /// count.
+    /// Whether the first member sends corrupted messages. Responses may then be wrong, so only
+    /// assertions are checked.
     pub nonsense: bool,
-    /// Whether clients write as fast as they can. Then only the limits of memory and logs count.
+    /// Whether clients write at full speed. Only the memory and log limits are then checked.
     pub load: bool,
-    /// Gets each line of the trace, which describes the run for people.
+    /// Receives each line of the human-readable trace.
     pub trace: Option<fn(&str)>,
 }
 
 impl Plan {
-    /// Sets the failures of a seed: half of the seeds have disk faults, two thirds have crashes. A fifth of the clusters
-    /// change their release.
+    /// Chooses the faults for a seed: half of the seeds have disk faults, two thirds have crashes,
+    /// and a fifth of the clusters change release.
     #[must_use]
     pub fn of(self, seed: u64) -> Plan {
         let releases = self.changes && !self.nonsense && !self.follows && seed % 5 == 1;
@@ -40,19 +41,19 @@ impl Plan {
         Plan { disk_faults, crashes, releases, ..self }
     }
 
-    /// A cluster that begins with `members` members. Later, members are added and removed.
+    /// A cluster that starts with `members` members, and later adds and removes some.
     #[must_use]
     pub fn cluster(members: usize) -> Plan {
         Plan { members, changes: true, steps: 20_000, clients: 16, ..Plan::default() }
     }
 
-    /// Three members, of which the first one sends messages with wrong fields.
+    /// Three members, the first of which sends corrupted messages.
     #[must_use]
     pub fn nonsense() -> Plan {
         Plan { nonsense: true, steps: u64::MAX, until_ms: 30_000, ..Plan::cluster(3) }
     }
 
-    /// Clients write as fast as they can.
+    /// Clients write at full speed.
     #[must_use]
     pub fn load(members: usize) -> Plan {
         Plan { members, load: true, ..Plan::default() }

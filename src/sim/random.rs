@@ -1,18 +1,16 @@
-//! The only source of randomness in the simulation. It is SplitMix64, so that a seed gives the same
-//! numbers on all machines and in all releases.
+//! The simulation's only source of randomness: SplitMix64, which yields the same numbers for a seed
+//! on every machine and in every release.
 
-/// A generator of random numbers.
+/// A seeded random number generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// Creates the generator of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Random {
         Random(seed)
     }
 
-    /// A random number.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -26,7 +24,7 @@ impl Random {
         self.number() % bound
     }
 
-    /// A random index of a list with `len` items, which must not be empty.
+    /// A random index below `len`, which must not be 0.
     pub fn index(&mut self, len: usize) -> usize {
         (self.number() % len as u64) as usize
     }

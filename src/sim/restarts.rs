@@ -1,5 +1,6 @@
-//! Checks that no member goes back in time, over all of its starts. A client remembers the newest revision that each member
-//! has shown, and whether it had to log in there. Users and compactions need no revision, so they are compared, too.
+//! Checks that no member goes back in time across restarts. It tracks the highest revision each
+//! member has exposed, and whether it required authentication. Users and compactions take no
+//! revision, so they are compared separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,21 +10,21 @@ use crate::engine::Engine;
 use crate::keys::Revision;
 use crate::request::{Answer, Error, Request};
 
-/// See the module's documentation. Members are named by their indexes.
+/// What each member, by index, has exposed to clients.
 #[derive(Default)]
 pub(super) struct Restarts {
-    /// The newest revision that each member has shown.
+    /// The highest revision each member has exposed.
     shown: BTreeMap<usize, Revision>,
-    /// Members that wanted a login since their last start, and before it.
+    /// Members that required authentication since their last restart, and before it.
     guarded: BTreeSet<usize>,
     guarded_before: BTreeSet<usize>,
-    /// The newest control state with which each member has served clients since its last start, and before it.
+    /// The latest control state each member has served with since its last restart, and before it.
     control: BTreeMap<usize, Control>,
     control_before: BTreeMap<usize, Control>,
     asked: BTreeMap<u64, Asked>,
 }
 
-/// The parts of the control state that only grow.
+/// The monotonic parts of the control state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Control {
     auth_revision: u64,
@@ -39,14 +40,15 @@ impl Control {
 
 struct Asked {
     member: usize,
-    /// What the member had shown when it was asked.
+    /// The highest revision the member had exposed when the request was sent.
     floor: Revision,
-    /// Reads keys without a login, although the member wanted one before its last start.
+    /// The request reads keys unauthenticated, although the member required authentication before
+    /// its last restart.
     is_forbidden: bool,
 }
 
 impl Restarts {
-    /// A client sends a request to a core of `member` that knows these users.
+    /// Records a request to a core of `member` whose users are `auth`.
     pub(super) fn asked(&mut self, id: u64, member: usize, request: &Request, auth: &Store) {
         if auth.is_enabled() {
             self.guarded.insert(member);
@@ -67,29 +69,29 @@ impl Restarts {
         };
         let Ok(Answer { revision, .. }) = answer else { return Ok(()) };
         if is_forbidden {
-            let text = "was read without a login, which was necessary before the last start";
+            let text = "allowed an unauthenticated read, unlike before its restart";
             return Err(Violation::new(format!("member {} {text}", member + 1)));
         }
         if *revision < floor {
-            let text = format!("shows revision {revision}, and has shown {floor} before");
+            let text = format!("went back to revision {revision} from {floor}");
             return Err(Violation::new(format!("member {} {text}", member + 1)));
         }
         self.saw(member, *revision);
         Ok(())
     }
 
-    /// A client has seen this revision at `member`.
+    /// Records that a client saw `revision` at `member`.
     pub(super) fn saw(&mut self, member: usize, revision: Revision) {
         let shown = self.shown.entry(member).or_default();
         *shown = revision.max(*shown);
     }
 
-    /// A core of `member` that serves clients has ended a turn.
+    /// Checks a serving core of `member` after a turn.
     pub(super) fn served(&mut self, member: usize, engine: &Engine) -> Result<(), Violation> {
         let now =
             Control { auth_revision: engine.auth().revision(), compacted: engine.compacted() };
         if let Some(before) = self.control_before.get(&member).filter(|it| it.max(now) != now) {
-            let text = format!("serves with {now:?}, and with {before:?} before its last start");
+            let text = format!("serves with {now:?}, but had {before:?} before its restart");
             return Err(Violation::new(format!("member {} {text}", member + 1)));
         }
         let newest = self.control.entry(member).or_insert(now);
@@ -97,7 +99,7 @@ impl Restarts {
         Ok(())
     }
 
-    /// The member begins again without data.
+    /// Resets a member that restarts without data.
     pub(super) fn lost_disk(&mut self, member: usize) {
         self.shown.remove(&member);
         self.guarded_before.remove(&member);

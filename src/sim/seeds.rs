@@ -1,4 +1,4 @@
-//! Runs the simulation with many seeds, on all processors. The runs share nothing.
+//! Runs many independent seeds in parallel, on all CPUs.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -6,22 +6,21 @@ use std::thread;
 
 use super::{Outcome, Plan, run};
 
-/// A seed with which a promise was broken.
+/// A seed that violated a guarantee.
 #[derive(Clone, Debug)]
 pub struct Broken {
-    /// The seed. Running it again repeats the failure.
+    /// Rerunning this seed reproduces the failure.
     pub seed: u64,
-    /// What was wrong.
+    /// A description of the violation.
     pub promise: String,
 }
 
-/// Runs the simulation with each of `seeds`, and with the [failures of the seed](Plan::of). Adds up
-/// the answers and crashes, and combines the fingerprints: the result is the same if each of them is the
-/// same.
+/// Runs each of `seeds` with [its faults](Plan::of). Sums the responses and crashes, and combines
+/// the fingerprints independently of order.
 ///
 /// # Errors
-/// [`Broken`] for the lowest seed with which a promise was broken or an assertion failed. The panic
-/// has already printed the message of an assertion.
+/// [`Broken`] for the lowest seed that violated a guarantee or failed an assertion. An assertion's
+/// message has already been printed by its panic.
 pub fn run_all(seeds: Range<u64>, plan: Plan) -> Result<Outcome, Broken> {
     struct State {
         next: Range<u64>,
@@ -34,7 +33,7 @@ pub fn run_all(seeds: Range<u64>, plan: Plan) -> Result<Outcome, Broken> {
         let seed = {
             let mut state = locked();
             match state.next.next() {
-                // Lower seeds that still run are finished, and replace the result if they fail,
+                // Lower seeds that are still running finish, and replace the result if they fail
                 // too.
                 Some(seed) if state.broken.is_none() => seed,
                 _ => return,

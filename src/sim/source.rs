@@ -1,7 +1,8 @@
-//! The cluster that the simulated one follows at first, and what follows it beside the cores of each member.
+//! The source cluster of a simulated standby, and the replicator that runs on each member.
 //!
-//! The source is only a model: it executes each request at once, and loses nothing. [`Follower`] takes the same steps in
-//! the same order as `src/follow`, which needs sockets and clocks, and asks the engine the same requests.
+//! The source is only a model: it executes each request immediately and loses nothing. [`Follower`]
+//! mirrors the steps and engine requests of `src/follow`, which cannot run here because it needs
+//! sockets and clocks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,29 +21,29 @@ use crate::redo::{Change, Write};
 use crate::request::{Answer, Error, Import, Reply, Request};
 use crate::txn::Refusal;
 
-/// An import has at most so many revisions.
+/// Maximum number of revisions per import.
 const IMPORT_REVISIONS: usize = 5;
 
-/// The cluster that is followed.
+/// The cluster that the standby replicates from.
 #[derive(Default)]
 pub(super) struct Source {
     states: States,
-    /// By lease its time to live in seconds.
+    /// Each lease's TTL in seconds.
     leases: BTreeMap<LeaseId, i64>,
     compacted: Revision,
-    /// The alarms that refuse writes, by the IDs that followers gave them.
+    /// The IDs of the alarms that replicators have raised to block writes.
     fences: BTreeSet<u64>,
-    /// Number of the attempts to take over.
+    /// Number of takeover attempts.
     attempts: u64,
-    /// Whether an operator has asked to take over.
+    /// Whether an operator has requested a takeover.
     pub(super) is_wanted: bool,
-    /// The leases of the cluster that has taken over, if a follower knows that it has.
+    /// The standby's leases at takeover, once a replicator knows that it succeeded.
     taken_over: Option<BTreeSet<LeaseId>>,
 }
 
 impl Source {
-    /// Carries out a request of a client, unless it is refused. It compacts revisions up to `imported` at most: a cluster
-    /// that needs older ones would have to copy the source again.
+    /// Executes a client request, unless it is rejected. Never compacts above `imported`, since the
+    /// standby would then have to copy the source again.
     pub(super) fn serve(&mut self, request: &Request, imported: Revision) {
         if !self.is_serving() {
             return;
@@ -55,7 +56,7 @@ impl Source {
             }
             Request::LeaseRevoke { id, .. } => {
                 self.leases.remove(id);
-                let rows = self.states.at(newest).expect("the newest revision");
+                let rows = self.states.at(newest).expect("the latest revision");
                 let delete = |key: &Bytes| Write { key: key.clone(), change: Change::Delete };
                 held(rows, *id).map(delete).collect()
             }
@@ -66,7 +67,7 @@ impl Source {
             request => {
                 let Some(txn) = as_txn(request) else { return };
                 let leases = self.leases.keys().copied().collect();
-                // A transaction that is refused changes nothing.
+                // A rejected transaction changes nothing.
                 self.states.execute(&txn, newest, leases).map_or(Vec::new(), |(_, writes)| writes)
             }
         };
@@ -80,7 +81,7 @@ impl Source {
         self.fences.is_empty()
     }
 
-    /// Raises or ends an alarm.
+    /// Raises or clears an alarm.
     pub(super) fn set_fence(&mut self, id: u64, on: bool) {
         if on {
             self.fences.insert(id);
@@ -89,8 +90,8 @@ impl Source {
         }
     }
 
-    /// Checks that a cluster which has taken over has all leases and revisions, as they were here. It can have a lease more,
-    /// which was granted late, after an attempt was given up. That one has no keys, and expires.
+    /// Checks that a promoted standby has all the source's leases and revisions. It may have an
+    /// extra lease, granted late after an abandoned attempt, which has no keys and will expire.
     pub(super) fn check(&self, here: &States) -> Result<(), Violation> {
         let leases: BTreeSet<LeaseId> = self.leases.keys().copied().collect();
         if let Some(taken) = self.taken_over.as_ref().filter(|taken| !leases.is_subset(taken)) {
@@ -108,10 +109,10 @@ impl Source {
     }
 }
 
-/// What a follower waits for.
+/// A call that the replicator is waiting on.
 pub(super) enum Call {
     Own(Request),
-    /// Raise or end an alarm of the source.
+    /// Raise or clear an alarm at the source.
     Fence {
         id: u64,
         on: bool,
@@ -126,7 +127,7 @@ enum Slot {
     Answer(Result<Answer, Error>),
 }
 
-/// What follows the source beside the cores of one member, until an error.
+/// One member's replicator, which runs until the first error.
 pub(super) struct Follower {
     run: Pin<Box<dyn Future<Output = Result<(), Error>>>>,
     slot: Rc<RefCell<Slot>>,
@@ -146,7 +147,7 @@ impl Follower {
         Follower { run: Box::pin(steps.follow()), slot }
     }
 
-    /// Continues with the answer to the last call. Returns the next call, or `None` after an error.
+    /// Resumes with the response to the last call. Returns the next call, or `None` after an error.
     pub(super) fn go_on(&mut self, answer: Option<Result<Answer, Error>>) -> Option<Call> {
         if let Some(answer) = answer {
             self.slot.replace(Slot::Answer(answer));
@@ -155,7 +156,7 @@ impl Follower {
             Poll::Ready(_) => None,
             Poll::Pending => match self.slot.take() {
                 Slot::Call(call) => Some(call),
-                _ => unreachable!("it waits for an answer"),
+                _ => unreachable!("it is waiting for a response"),
             },
         }
     }
@@ -166,7 +167,7 @@ struct Steps {
     epoch: Epoch,
     slot: Rc<RefCell<Slot>>,
     source: Rc<RefCell<Source>>,
-    /// The newest revision that was imported.
+    /// The latest imported revision.
     revision: Revision,
     leases: BTreeSet<LeaseId>,
 }
@@ -174,7 +175,7 @@ struct Steps {
 impl Steps {
     async fn follow(mut self) -> Result<(), Error> {
         self.revision = self.ask(Request::ReadIndex).await?.revision;
-        // If another epoch begins, the leader of which may accept writes at the source again, this must stop.
+        // Stop if another epoch starts, since its leader may unblock writes at the source.
         self.epoch = self.order.epoch();
         self.import(0, false).await?;
         let Reply::Leases(leases) = self.ask(Request::LeaseLeases).await?.reply else {
@@ -193,7 +194,7 @@ impl Steps {
 
     async fn take_over(&mut self) -> Result<(), Error> {
         let id = self.source.borrow().attempts;
-        // With the same ID, the end of an earlier alarm could arrive late, and end this one.
+        // With a reused ID, a late request to clear an earlier alarm could clear this one.
         self.source.borrow_mut().attempts += 1;
         self.call(Call::Fence { id, on: true }).await?;
         while self.revision < self.source.borrow().states.newest() {
@@ -224,7 +225,7 @@ impl Steps {
         self.call(Call::Own(request)).await
     }
 
-    /// Writes the next revisions here, at most `max`. With `is_last`, this cluster then serves by itself.
+    /// Imports up to `max` further revisions. With `is_last`, the standby then takes over.
     async fn import(&mut self, max: usize, is_last: bool) -> Result<(), Error> {
         let first = self.revision.next();
         let revisions: Vec<Vec<Write>> = self
@@ -252,7 +253,7 @@ impl Steps {
         Ok(())
     }
 
-    /// Grants and ends leases, and compacts, as the source has done.
+    /// Mirrors the source's lease grants, revocations and compactions.
     async fn look(&mut self) -> Result<(), Error> {
         let there: BTreeSet<LeaseId> = self.source.borrow().leases.keys().copied().collect();
         for lease in there.difference(&self.leases).copied().collect::<Vec<_>>() {
@@ -284,11 +285,11 @@ impl Steps {
         Ok(())
     }
 
-    /// Ends the alarms that earlier attempts have left at the source.
+    /// Clears the alarms that earlier attempts left at the source.
     async fn unfence(&mut self) -> Result<(), Error> {
         let fences = self.source.borrow().fences.clone();
         if !fences.is_empty() {
-            // Refused if another member leads meanwhile, which may have raised them.
+            // This is rejected if another member has become leader, and may have raised them.
             self.import(0, false).await?;
         }
         for id in fences {

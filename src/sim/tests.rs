@@ -9,7 +9,7 @@ fn keep(line: &str) {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn a_seed_determines_the_run() {
     let one = run(7, Plan::default()).expect("no violation");
     let two = run(7, Plan::default()).expect("no violation");
     assert_eq!(one, two);
@@ -20,7 +20,7 @@ fn the_same_seed_is_the_same_run() {
 #[test]
 fn a_trace_shows_the_run_and_does_not_change_it() {
     let (one, three) = (Plan::default(), Plan { steps: 3000, ..Plan::cluster(3) });
-    let common = ["asks member ", "is told for request ", "begins to serve epoch ", ": write at "];
+    let common = ["asks member ", "response to request ", "begins to serve epoch ", ": write at "];
     for (plan, also) in [(one, "checkpoint at revision "), (three, "gets from member ")] {
         let outcome = run(4, Plan { trace: Some(keep), ..plan }).expect("no violation");
         assert_eq!(outcome, run(4, plan).expect("no violation"));
@@ -34,7 +34,7 @@ fn a_trace_shows_the_run_and_does_not_change_it() {
 }
 
 #[test]
-fn a_run_ends_at_the_given_time() {
+fn a_run_stops_at_the_given_time() {
     let plan = Plan { until_ms: 1000, trace: Some(keep), ..Plan::default() };
     run(7, plan).expect("no violation");
     let last = LINES.take().pop().expect("lines");
@@ -43,33 +43,33 @@ fn a_run_ends_at_the_given_time() {
 }
 
 #[test]
-fn no_seed_breaks_a_promise() {
+fn no_violation_with_one_member() {
     no_violation(Plan::default(), 300);
 }
 
 #[test]
-fn no_seed_breaks_a_promise_of_three_members() {
+fn no_violation_with_three_members() {
     no_violation(Plan::cluster(3), 200);
 }
 
 #[test]
-fn no_seed_breaks_a_promise_of_a_member_that_gets_others() {
+fn no_violation_while_a_single_member_grows_into_a_cluster() {
     no_violation(Plan::cluster(1), 100);
 }
 
 #[test]
-fn no_seed_breaks_a_promise_while_a_cluster_takes_over() {
+fn no_violation_while_a_standby_takes_over() {
     no_violation(Plan { follows: true, ..Plan::default() }, 40);
     no_violation(Plan { follows: true, ..Plan::cluster(3) }, 40);
 }
 
 #[test]
-fn a_member_that_sends_nonsense_ends_no_other() {
+fn malformed_messages_do_not_crash_other_members() {
     no_violation(Plan::nonsense(), 60);
 }
 
 #[test]
-fn clients_that_write_without_a_pause_need_no_more_memory_than_promised() {
+fn sustained_writes_stay_within_the_memory_limits() {
     no_violation(Plan::load(1), 4);
     no_violation(Plan::load(3), 1);
 }

@@ -1,5 +1,5 @@
-//! The trace of a run for people: who did what at which simulated time, one line for each event.
-//! Without a receiver, nothing is formatted. A trace makes no choices, so it does not change a run.
+//! The human-readable trace of a run: one line per event, with actor and simulated time. Nothing is
+//! formatted unless tracing is on, and tracing never changes a run.
 
 use std::fmt::{self, Write as _};
 
@@ -11,15 +11,15 @@ use crate::keys::{KeyRange, LaneId, ShownKey};
 use crate::lane::{Stored, describe};
 use crate::request::{Answer, Error, MemberChange, Reply, Request};
 
-/// Who does something.
+/// The actor in a trace line.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Who {
     Network,
-    /// A member, by its ID.
+    /// A member, by ID.
     Member(u64),
-    /// A core of a member.
+    /// Member ID and core index.
     Core(u64, usize),
-    /// A disk of a member.
+    /// Member ID and disk index.
     Disk(u64, usize),
     Client(usize),
     Watch(u64),
@@ -38,7 +38,7 @@ impl fmt::Display for Who {
     }
 }
 
-/// The receiver of a trace, and the simulated time.
+/// The trace sink and the simulated time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trace {
     pub(super) now_ms: u64,
@@ -46,14 +46,13 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    /// Reports an event.
     pub(super) fn line(self, who: Who, what: fmt::Arguments<'_>) {
         if let Some(to) = self.to {
             to(&format!("{:>6} ms  {:<15}  {what}", self.now_ms, who.to_string()));
         }
     }
 
-    /// Reports that a core appends a record to its log.
+    /// Traces a record that a core appends to its log.
     pub(super) fn stored(self, who: Who, lane: LaneId, stored: &Stored) {
         if self.to.is_some() {
             let record = [&stored.head[..], &stored.body[..]].concat();
@@ -63,7 +62,7 @@ impl Trace {
         }
     }
 
-    /// Reports that an operation of a disk ends: the one at this index of those that can end now.
+    /// Traces the completion of the disk's in-flight operation `index`.
     pub(super) fn disk_write(self, who: Who, disk: &MemoryDisk, index: usize) {
         if self.to.is_none() {
             return;
@@ -84,10 +83,10 @@ impl Trace {
     }
 }
 
-/// A short description of a message, request or answer.
+/// Formats a message, request or response briefly.
 pub(super) struct Shown<'a, T>(pub(super) &'a T);
 
-/// The subject, and the name of the message. The content belongs to the engine.
+/// Prints only the message's topic and name, since its content is private to the engine.
 impl fmt::Display for Shown<'_, CoreMessage> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = beginning(self.0);
@@ -127,7 +126,7 @@ impl fmt::Display for Shown<'_, PeerMessage> {
     }
 }
 
-/// The beginning of a value's `Debug` form. The rest is not formatted.
+/// The start of a value's `Debug` output, without formatting the rest.
 fn beginning(value: &impl fmt::Debug) -> String {
     const BYTES: usize = 64;
     struct Limited(String);

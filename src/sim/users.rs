@@ -1,6 +1,6 @@
-//! Users in the simulation. In some runs, authentication is enabled and users are added while
-//! clients send requests. After a change is acknowledged, requests with a permit from before the
-//! change must be refused, and a crash must not undo the change.
+//! Simulated auth changes. Some runs enable authentication and add users while clients send
+//! requests. Once a change is acknowledged, requests with an earlier permit must be rejected, and a
+//! crash must not undo the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::request::Request;
 #[derive(Default)]
 pub(super) struct Users {
     change: bool,
-    /// Requests that change users, with a permit that becomes invalid when they succeed.
+    /// In-flight auth changes, each with the permit that it will invalidate.
     changing: BTreeMap<u64, Permit>,
     /// Users whose creation was acknowledged.
     added: BTreeSet<String>,
@@ -26,13 +26,13 @@ impl Users {
         Users { change: seed % 4 == 1, ..Users::default() }
     }
 
-    /// The user of all watch streams. No change takes a right from it, not even the creation of
-    /// this user.
+    /// The user of all watch streams. No change takes a permission from it, not even its own
+    /// creation.
     pub(super) fn root() -> Principal {
         Principal { user: ROOT.into(), revision: u64::MAX }
     }
 
-    /// Returns a request that changes users, if the request with this `id` should do so.
+    /// Returns an auth change, if request `id` should be one.
     pub(super) fn change(&mut self, id: u64, auth: &Store) -> Option<Request> {
         if !self.change || !id.is_multiple_of(8) {
             return None;
@@ -46,8 +46,7 @@ impl Users {
             Some(_) if !auth.is_enabled() => Command::Enable,
             Some(_) => add(id.to_string()),
         };
-        // While authentication is disabled, all requests are permitted, so no permit becomes
-        // invalid.
+        // While authentication is disabled, everything is permitted, so no permit is invalidated.
         if auth.is_enabled() || command == Command::Enable {
             self.changing.insert(id, auth.permit());
         }
@@ -57,8 +56,8 @@ impl Users {
 
     /// The permit for a request to a core whose users are `auth`.
     pub(super) fn permit(&mut self, id: u64, request: &Request, auth: &Store) -> Permit {
-        // Permits are only checked where keys are read or written. A serializable read is answered
-        // from the state of its member, which may not have the change yet.
+        // Permits are checked only when keys are read or written. A serializable read uses its
+        // member's local state, which may not have the change yet.
         let names_keys = match request {
             Request::Range(range) => !range.serializable,
             _ => matches!(request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)),
@@ -72,7 +71,7 @@ impl Users {
         }
     }
 
-    /// Checks the answer to a request.
+    /// Checks the response to a request.
     pub(super) fn told(
         &mut self,
         id: u64,
@@ -80,7 +79,7 @@ impl Users {
         is_done: bool,
     ) -> Result<(), Violation> {
         if self.refusable.remove(&id) && is_done {
-            let text = "answered, though users had changed since it was permitted";
+            let text = "executed, although users had changed since it was authorized";
             return Err(Violation::new(format!("{request:?} was {text}")));
         }
         let before = self.changing.remove(&id);
@@ -93,8 +92,7 @@ impl Users {
         Ok(())
     }
 
-    /// Checks that every core of a member that serves knows all users whose creation was
-    /// acknowledged.
+    /// Checks that every serving core knows all users whose creation was acknowledged.
     pub(super) fn known<'a>(
         &self,
         mut cores: impl Iterator<Item = &'a Store>,

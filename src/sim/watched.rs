@@ -1,5 +1,5 @@
-//! Compares the events of a watch stream, which has one watcher, with the history. They must be in
-//! order, complete and without duplicates, and their previous values must be correct.
+//! Checks a watch stream's events against the history. They must be complete, ordered and free of
+//! duplicates, with correct previous values.
 
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::event::EventType;
@@ -13,14 +13,15 @@ use crate::redo::{Change, Write};
 /// A watch stream with one watcher.
 pub(super) struct Watched {
     create: pb::WatchCreateRequest,
-    /// The first revision that is watched. Known when the watcher was created.
+    /// The first watched revision, known once the watcher is created.
     from: Option<Revision>,
     heard: Vec<Event>,
-    /// The watcher must have got all events up to this revision.
+    /// The watcher must have received all events up to this revision.
     complete: Revision,
     closed: bool,
     cancel_asked: bool,
-    /// A compaction ended the watcher. The answer to a cancellation by the client may still come.
+    /// A compaction canceled the watcher. The response to a client's cancel request may still
+    /// follow.
     ended: bool,
     canceled: bool,
 }
@@ -53,7 +54,7 @@ impl Watched {
             return Err(self.violation("sent after it was canceled"));
         }
         if self.ended && (!response.canceled || response.compact_revision > 0) {
-            return Err(self.violation("sent after a compaction ended it"));
+            return Err(self.violation("sent after a compaction canceled it"));
         }
         if response.created {
             if self.from.is_some() {
@@ -75,7 +76,7 @@ impl Watched {
             self.canceled = true;
             return Ok(());
         }
-        // The events up to `complete` must have come earlier.
+        // All events up to `complete` must already have arrived.
         let last = self.heard.last().map_or(from.prev(), modified).max(self.complete);
         let first = response.events.first().map(modified);
         if first.is_some_and(|first| first <= last) {
@@ -105,14 +106,14 @@ impl Watched {
         Ok(())
     }
 
-    /// Checks all events from the first watched revision to the last one that is known.
+    /// Checks all events from the first watched revision to the last known one.
     pub(super) fn finish(&self, states: &States, compacted: Revision) -> Result<(), Violation> {
         let Some(from) = self.from else { return Ok(()) };
         let through = self.heard.last().map_or(Revision::ZERO, modified).max(self.complete);
         let range = KeyRange::from_request(&self.create.key, &self.create.range_end);
         let mut heard = self.heard.iter();
-        // Filtered, because `range` panics if `from` is above `through`, as for a watcher of future
-        // revisions.
+        // Use `filter`, because `range` panics if `from` is above `through`, as it is when watching
+        // future revisions.
         for (at, writes) in states.writes.iter().filter(|(at, _)| **at >= from && **at <= through) {
             for write in writes.iter().filter(|write| self.wants(&range, write)) {
                 let Some(event) = heard.next() else {

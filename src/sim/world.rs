@@ -1,4 +1,5 @@
-//! The simulated world: a cluster, its network, its clients, and failures. It advances in steps.
+//! The simulated world: a cluster with its network, clients and failures, advanced one step at a
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,7 +40,7 @@ use end::End;
 use following::Following;
 use releases::Operator;
 
-/// The limits are so low that watchers fall behind after a few events, and catch up in small steps.
+/// Limits low enough that watchers fall behind after a few events, and catch up in small steps.
 const HUB: HubConfig = HubConfig {
     cluster_id: 1,
     member_id: 1,
@@ -50,48 +51,47 @@ const HUB: HubConfig = HubConfig {
     history_bytes: 200,
 };
 
-/// A member that copies a checkpoint has started from it within this time.
+/// A member that copies a checkpoint restarts from it within this time.
 const COPY_MS: u64 = 2000;
 
-/// Index of a member, and index of one of its cores.
+/// Member index and core index.
 type CoreIndex = (usize, usize);
 
-/// A cluster with its network and its clients.
 pub struct World {
     random: Random,
     plan: Plan,
     lanes: u16,
     members: Vec<Member>,
-    /// The newest list of members that a member has told.
+    /// The latest membership that any member has reported.
     configuration: Configuration,
-    /// By term of lane 0: the version of the newest list of members that is known to be committed in that term or before.
+    /// For each lane 0 term, the latest membership version known to be committed in or before it.
     lists: BTreeMap<u64, u64>,
     network: Network,
-    /// Cores that do not run for a while, as if their threads got no processor.
+    /// Cores that are paused, as if their threads were starved of CPU.
     paused: Vec<CoreIndex>,
     workload: Workload,
-    /// Per client the request it waits for.
+    /// Each client's in-flight request.
     clients: Vec<Option<u64>>,
     checker: Checker,
     users: Users,
     written: Written,
     restarts: Restarts,
-    /// The cluster that this one follows at first, if it does.
+    /// Set if the cluster starts as a standby.
     following: Option<Following>,
     operator: Operator,
-    /// Requests without an answer, with their client and the core that received them.
+    /// In-flight requests, with their client and the core that received them.
     asked: BTreeMap<u64, (usize, CoreIndex)>,
-    /// Requests that were answered with an error. They may be answered a second time.
+    /// Requests that got an error, and may get a second response.
     given_up: BTreeSet<u64>,
     /// Watch streams, with the core that serves them.
     streams: BTreeMap<u64, CoreIndex>,
-    /// What slow clients have not received yet, in bytes.
+    /// Watch response bytes that slow clients have not yet received.
     untaken: Vec<(CoreIndex, StreamId, usize)>,
-    /// Whether a checkpoint is damaged. Then requests can be refused.
+    /// Whether a checkpoint is corrupt, which permits `Corrupt` errors.
     is_damaged: bool,
-    /// Whether a disk was full. Then writes can be refused.
+    /// Whether a disk has been full, which permits `NoSpace` errors.
     was_full: bool,
-    /// Number of writes that were refused because there was no space.
+    /// Number of writes rejected for lack of space.
     refused: usize,
     /// The hashes that members have returned.
     digests: Vec<u32>,
@@ -103,7 +103,7 @@ pub struct World {
 }
 
 impl World {
-    /// Creates a new cluster from a seed. Each member has a random number of cores.
+    /// Creates a cluster from a seed. Each member gets a random number of cores.
     #[must_use]
     pub fn new(seed: u64, plan: Plan) -> World {
         let mut random = Random::new(seed);
@@ -154,14 +154,12 @@ impl World {
         }
     }
 
-    /// Runs until all work is finished or the time of the plan is reached, and checks the results.
-    ///
-    /// # Errors
-    /// [`Violation`]: the first promise that was broken.
+    /// Runs until the cluster is idle or the plan's time is up, and checks the results. Fails with
+    /// the first violation.
     pub fn run(mut self) -> Result<Outcome, Violation> {
         let World { members, plan, .. } = &self;
         members.iter().for_each(|member| member.say_started(Trace { now_ms: 0, to: plan.trace }));
-        // What is not the code of a member, such as the trace, knows all formats.
+        // Code outside the members, such as the trace, must understand all formats.
         if let Err(End::Broken(violation)) = Release::NEXT.run(|| self.run_to_end()) {
             return Err(violation);
         }
@@ -178,8 +176,7 @@ impl World {
         self.trace().line(who, what);
     }
 
-    /// The members that serve as leader with all their cores. Can be several, if some do not know yet that they were
-    /// replaced.
+    /// The members whose cores all serve as leader. There can be several, if some are stale.
     fn leaders(&self) -> impl Iterator<Item = usize> {
         let serves = |member: &Member| member.cores.iter().all(|core| core.engine.serves());
         self.present().filter(move |at| serves(&self.members[*at]))
@@ -189,7 +186,7 @@ impl World {
         self.leaders().next()
     }
 
-    /// The members that were not removed, as far as they know.
+    /// The members that do not know themselves to be removed.
     fn present(&self) -> impl Iterator<Item = usize> + use<> {
         let present = (0..self.members.len()).filter(|at| !self.members[*at].is_removed);
         present.collect::<Vec<_>>().into_iter()
@@ -214,17 +211,18 @@ impl World {
         (member, self.random.index(self.members[member].cores.len()))
     }
 
-    /// Makes one random step.
+    /// Takes one random step.
     fn step(&mut self) -> Result<(), Violation> {
         if self.following.is_some() {
             self.follower_acts();
         }
         let choice = self.random.below(1000);
         self.note(choice);
-        // With more members, a step does more, and failures are rarer, since each affects several.
+        // With more members, a step does more work, and failures are rarer since each affects
+        // several members.
         let changes = self.plan.changes;
         let members = if changes { self.plan.members.max(2) } else { 1 };
-        let strikes = !changes || self.random.one_in(3 * members as u64);
+        let injects_failure = !changes || self.random.one_in(3 * members as u64);
         match choice {
             0..=2 if self.plan.releases => self.operate(true),
             0..=549 => {
@@ -248,7 +246,7 @@ impl World {
             }
             950..=969 => self.watcher_acts(),
             970..=979 => self.move_a_range(),
-            980 | 981 if self.plan.crashes && strikes => {
+            980 | 981 if self.plan.crashes && injects_failure => {
                 let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
                 if changes && self.random.one_in(4) {
                     self.end_all(how);
@@ -265,16 +263,16 @@ impl World {
                 self.members[member].slow_disk = self.random.index(DISKS + 1);
             }
             986..=995 => self.take_some(),
-            996 | 997 => self.go_on_building(),
+            996 | 997 => self.finish_a_checkpoint(),
             998 if changes => self.interrupt_or_repair(),
-            999 if strikes => self.lose_a_lane(),
+            999 if injects_failure => self.lose_a_lane(),
             999 if changes => self.change_members(),
             _ => {}
         }
         Ok(())
     }
 
-    /// A client adds a member, or removes or promotes one.
+    /// Has a client add, remove or promote a member.
     fn change_members(&mut self) {
         let client = self.random.index(self.clients.len());
         if self.clients[client].is_some() {
@@ -291,13 +289,14 @@ impl World {
                 ..Default::default()
             }),
         };
-        // Without the last older member, the cluster would get a newer version while the operator goes back.
+        // Removing the last member on the old release would raise the cluster version in the middle
+        // of a downgrade.
         if !self.plan.releases || !matches!(change, MemberChange::Remove(_)) {
             self.ask(client, Request::Members(change));
         }
     }
 
-    /// Starts the members that were added.
+    /// Starts any newly added members.
     fn configured(&mut self, configuration: &Configuration) {
         if configuration.replaces(&self.configuration) {
             self.configuration.clone_from(configuration);
@@ -319,8 +318,8 @@ impl World {
         }
     }
 
-    /// Finishes the checkpoint that a member builds, or lets it fail.
-    fn go_on_building(&mut self) {
+    /// Completes or fails a random member's checkpoint build.
+    fn finish_a_checkpoint(&mut self) {
         let member = self.any_member();
         if self.members[member].checkpoints.is_building() {
             let works = !self.plan.disk_faults || !self.random.one_in(4);
@@ -329,7 +328,7 @@ impl World {
         }
     }
 
-    /// A slow client receives a response from its watch stream.
+    /// Lets a slow client receive one watch response.
     fn take_some(&mut self) {
         if !self.untaken.is_empty() {
             let at = self.random.index(self.untaken.len());
@@ -398,7 +397,7 @@ impl World {
         Ok(())
     }
 
-    /// Delivers one message to another core, or, if there is none, carries out all other effects.
+    /// Delivers one cross-core message or, if none is left, carries out all other effects.
     fn act(&mut self, place: CoreIndex) -> Result<(), Violation> {
         let trace = self.trace();
         let (member, at) = place;
@@ -452,7 +451,7 @@ impl World {
         let member = &mut self.members[member];
         let fx = &mut member.cores[at].fx;
         match fx.contradiction.take() {
-            // No member with both epochs in its log can start again.
+            // A member with both epochs in its log could not restart.
             Some(Contradiction::Epoch { .. }) if self.plan.nonsense => self.plan.until_ms = 0,
             Some(contradiction) if !self.plan.nonsense => {
                 return Err(Violation::new(format!("member {}: {contradiction}", member.id)));
@@ -473,7 +472,7 @@ impl World {
         let durable = core.log.durable().0;
         if let Some(first) = recycle.and_then(|cuts| core.retained.first_needed(&cuts, durable)) {
             trace.line(who, format_args!("removes the segments of its log below {first}"));
-            // The core's next step returns the error again.
+            // Any error resurfaces in the core's next step.
             let _ = core.log.recycle_below(first);
             core.retained.recycled_below(core.log.oldest_segment());
         }
@@ -508,24 +507,24 @@ impl World {
             self.members[place.0].is_removed = true;
             self.crash(place.0, Crash::Kill);
             if self.plan.crashes && self.random.one_in(2) {
-                // From now on, the others must do without its vote.
+                // The others must manage without its vote from now on.
                 self.crash_all(Crash::Power);
             }
         }
         Ok(())
     }
 
-    /// Copies the newest checkpoint of another member. If it is too old, asks for a new one. The member restarts at the
-    /// next tick.
+    /// Copies another member's latest checkpoint, or requests a new one if it is too old. After a
+    /// copy, the member restarts at the next tick.
     fn fetch_checkpoint(&mut self, member: usize, behind: NeedsCheckpoint) {
         let Member { is_replaced, checkpoints, .. } = &self.members[member];
-        // A member does one of these at a time. The message is repeated.
+        // A member copies or builds only one checkpoint at a time. The message will be resent.
         if !is_replaced && !checkpoints.is_building() {
             self.members[member].is_replaced = self.copy_checkpoint(member, behind);
         }
     }
 
-    /// Returns whether the newest checkpoint of another member was copied.
+    /// Returns whether the other member's latest checkpoint was copied.
     fn copy_checkpoint(&mut self, member: usize, behind: NeedsCheckpoint) -> bool {
         let from = &self.members[behind.member as usize - 1];
         from.order.keep_for_copy(self.now_ms + COPY_MS);
@@ -547,7 +546,7 @@ impl World {
 
     fn deliver(&mut self, id: RequestId, answer: Result<Answer, Error>) -> Result<(), Violation> {
         let Some((client, _)) = self.asked.remove(&id.number) else {
-            // A read is repeated if its member becomes the leader. The first answer counts.
+            // A read is retried if its member becomes the leader. The first response counts.
             let read = |request| matches!(request, &Request::Range(_) | &Request::HashKv { .. });
             if self.plan.nonsense
                 || self.given_up.contains(&id.number)
@@ -556,13 +555,16 @@ impl World {
                 return Ok(());
             }
             return Err(Violation::new(format!(
-                "there is no request {} for this answer",
+                "there is no request {} for this response",
                 id.number
             )));
         };
         self.note(answer.as_ref().map_or(7, |answer| answer.revision.0 as u64));
         let shown = Shown(&answer);
-        self.say(Who::Client(client), format_args!("is told for request {}, {shown}", id.number));
+        self.say(
+            Who::Client(client),
+            format_args!("gets response to request {}, {shown}", id.number),
+        );
         if answer.is_err() {
             self.given_up.insert(id.number);
         }
@@ -589,7 +591,7 @@ impl World {
         let is_refused = match answer {
             Err(Error::Corrupt) => self.is_damaged,
             Err(Error::NoSpace) => self.was_full,
-            // There is one import at a time.
+            // Only one import runs at a time.
             Err(Error::TooManyRequests) => self.following.is_some(),
             _ => false,
         };

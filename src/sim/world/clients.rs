@@ -1,4 +1,4 @@
-//! What clients and operators do in the simulated cluster.
+//! Client and operator actions in the simulated cluster.
 
 use cored_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
@@ -23,7 +23,7 @@ impl World {
         let request = client::request(&mut self.random, self.workload, self.next, newest);
         let Some(request) = self.pass_on(request) else { return };
         let place = self.any_core();
-        // While the cluster follows another one, it has the users of that one.
+        // A standby takes its users from the source.
         let has_users = self.has_taken_over();
         let auth = self.members[place.0].cores[place.1].engine.auth();
         let change = has_users.then(|| self.users.change(self.next, auth)).flatten();
@@ -35,14 +35,14 @@ impl World {
         self.ask_at(place, client, request);
     }
 
-    /// Returns the number of the request.
+    /// Sends a request to a core, and returns its ID.
     pub(super) fn ask_at(&mut self, place: CoreIndex, client: usize, request: Request) -> u64 {
         let id = self.next;
         self.next += 1;
         let (shown, core) = (Shown(&request), self.members[place.0].cores[place.1].who);
         self.say(Who::Client(client), format_args!("asks {core}, request {id}: {shown}"));
         self.checker.asked(id, request.clone(), self.now_ms);
-        // Followers have higher numbers.
+        // Higher client numbers belong to replicators.
         if let Some(waits) = self.clients.get_mut(client) {
             *waits = Some(id);
         }
@@ -61,14 +61,14 @@ impl World {
             let (what, input) = match self.random.below(4) {
                 0 => {
                     self.checker.watch_cancel_asked(stream);
-                    // The id of the only watcher of its stream.
+                    // The ID of the stream's only watcher.
                     let cancel = pb::WatchCancelRequest { watch_id: 0 };
                     let request = watch_request(RequestUnion::CancelRequest(cancel));
-                    ("asks for its end", WatchInput::Request(request))
+                    ("requests cancellation", WatchInput::Request(request))
                 }
                 1 => {
                     let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                    ("asks for its progress", WatchInput::Request(watch_request(progress)))
+                    ("requests progress", WatchInput::Request(watch_request(progress)))
                 }
                 _ => {
                     self.streams.remove(&stream);
@@ -89,7 +89,7 @@ impl World {
         self.checker.watch_opened(stream, create.clone());
         self.streams.insert(stream, place);
         let request = watch_request(RequestUnion::CreateRequest(create));
-        // Two streams are on one connection.
+        // Every two streams share a connection.
         let open = WatchInput::Open { client: stream / 2 };
         self.input(place, Input::Watch(StreamId(stream), open));
         let root = WatchInput::Identified(Users::root());

@@ -1,5 +1,5 @@
-//! The end of a run: all work is finished without new requests and failures, and the results are
-//! compared.
+//! The end of a run: the cluster runs until idle, without new requests or failures, and the results
+//! are checked.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,10 @@ use crate::request::Request;
 use crate::sim::check::{States, Violation};
 use crate::sim::client;
 
-/// Why a run ends early.
+/// Why a run stops early.
 pub(super) enum End {
     Broken(Violation),
-    /// The time of the plan is over.
+    /// The plan's time is up.
     Time,
 }
 
@@ -40,7 +40,8 @@ impl World {
         }
         self.finish_work()?;
         self.take_over()?;
-        // Two clients can ask for the same new member. If it was removed between these requests, it does not come back.
+        // Two clients can request the same new member. If it was removed between the requests, it
+        // does not come back.
         let has_joined = |world: &World| {
             let mut joining = world.configuration.joining.iter();
             joining.all(|id| world.members[*id as usize - 1].is_removed)
@@ -80,12 +81,12 @@ impl World {
             self.finish_work()?;
         }
         for _ in 1..self.members.len() {
-            // Followers learn of the last compaction.
+            // Let followers learn of the last compaction.
             self.tick_all(100);
             self.finish_work()?;
         }
         self.digests.clear();
-        // A lease can end meanwhile, and delete keys.
+        // Pin the revision, since a lease can expire meanwhile and delete keys.
         let revision = self.members[any].order.watermark().0;
         for member in self.present() {
             self.ask_at((member, 0), 0, Request::HashKv { revision });
@@ -115,7 +116,7 @@ impl World {
         if self.now_ms < self.plan.until_ms { Ok(()) } else { Err(End::Time) }
     }
 
-    /// Lets a core, the disks and the network do some of their work, without failures.
+    /// Advances one core, its disk and the network a little, without failures.
     pub(super) fn work(&mut self) -> Result<(), End> {
         self.check_time()?;
         let place = self.any_core();
@@ -136,7 +137,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs without new requests and failures until all work is finished.
+    /// Runs without new requests or failures until the cluster is idle.
     pub(super) fn finish_work(&mut self) -> Result<(), End> {
         self.network.repair();
         self.paused.clear();
@@ -164,13 +165,13 @@ impl World {
                 return Ok(());
             }
             if self.members.len() == 1 && !stops {
-                let what = if is_done { "it never serves" } else { "a request gets no answer" };
+                let what = if is_done { "it never serves" } else { "a request gets no response" };
                 return Err(self.stuck(what).into());
             }
             // Elections take time.
             self.tick_all(100);
         }
-        Err(self.stuck("the work never ends").into())
+        Err(self.stuck("the cluster never becomes idle").into())
     }
 
     pub(super) fn stuck(&self, what: &str) -> Violation {

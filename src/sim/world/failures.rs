@@ -1,4 +1,4 @@
-//! Failures of the network and of members, and how members end.
+//! Network and member failures, crashes and shutdowns.
 
 use std::collections::BTreeSet;
 
@@ -10,18 +10,18 @@ use crate::keys::LaneId;
 use crate::release::Release;
 use crate::sim::trace::Who;
 
-/// A member that is told to stop has this time to finish its work, as in the server.
-const STOPS_WITHIN_MS: u64 = 15_000;
+/// The time a member has to drain on shutdown, as in the server.
+const SHUTDOWN_TIMEOUT_MS: u64 = 15_000;
 
 impl World {
-    /// Any member loses the leadership of any lane.
+    /// Makes a random member step down in a random lane.
     pub(super) fn lose_a_lane(&mut self) {
         let lane = LaneId(self.random.below(u64::from(self.lanes)) as u16);
         let member = self.any_member();
         self.lose(member, lane);
     }
 
-    /// A member loses the leadership of a lane, at any point of its turn.
+    /// Makes a member step down in a lane, at any point in its turn.
     fn lose(&mut self, member: usize, lane: LaneId) {
         let cores = &mut self.members[member].cores;
         let core = usize::from(lane.0) % cores.len();
@@ -31,8 +31,8 @@ impl World {
         self.say(who, format_args!("is made to step down in lane {}", lane.0));
     }
 
-    /// Interrupts the network between two members, or around one, or repairs all of it. After a repair, the logs of the
-    /// members differ most, so sometimes another leader is elected at once.
+    /// Partitions two members, isolates one, or heals the network. Logs diverge most right after
+    /// healing, so that sometimes also forces an election.
     pub(super) fn interrupt_or_repair(&mut self) {
         if self.random.one_in(2) {
             self.say(Who::Network, format_args!("is repaired"));
@@ -65,8 +65,8 @@ impl World {
         }
     }
 
-    /// Fills the disks of a member, perhaps so that it cannot write any more. If they are full, it gets space, or its
-    /// process ends, and the next one finds space.
+    /// Fills a member's disks, possibly so that it can no longer write. If they are already full,
+    /// frees them, directly or by a restart.
     pub(super) fn fill_or_free(&mut self) {
         let (member, trace) = (self.any_member(), self.trace());
         if !self.members[member].is_full {
@@ -79,7 +79,7 @@ impl World {
         }
     }
 
-    /// Interrupts the network between a member and all others.
+    /// Partitions a member from all others.
     pub(super) fn isolate(&mut self, member: usize) {
         self.say(Who::Network, format_args!("isolates member {}", member + 1));
         for other in 0..self.members.len() {
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Pauses a member or one of its cores, or lets the paused ones continue.
+    /// Pauses a member or one of its cores, or resumes the paused ones.
     pub(super) fn pause_or_continue(&mut self) {
         if !self.paused.is_empty() {
             self.say(Who::Network, format_args!("paused cores continue"));
@@ -102,8 +102,8 @@ impl World {
         self.say(self.members[place.0].cores[place.1].who, format_args!("is paused"));
     }
 
-    /// Pauses all cores of a member. The messages that are under way to it still arrive, but no later ones, perhaps also
-    /// when it continues. So it can believe for some time that it still leads.
+    /// Pauses all of a member's cores. Messages already in flight to it arrive, but later ones are
+    /// dropped, possibly even after it resumes. So it may believe for a while that it still leads.
     pub(super) fn pause_member(&mut self, member: usize) {
         self.network.take_all(member).into_iter().for_each(|packet| self.arrive(packet));
         (0..self.members.len()).for_each(|other| self.network.interrupt(other, member));
@@ -111,11 +111,11 @@ impl World {
         self.say(Who::Member(self.members[member].id), format_args!("is paused"));
     }
 
-    /// Ends a member, and starts it again unless it was removed.
+    /// Kills a member, and restarts it unless it was removed.
     pub(super) fn crash(&mut self, member: usize, how: Crash) {
         self.note(99);
         self.crashes += 1;
-        let what = if how == Crash::Power { "loses power" } else { "ends" };
+        let what = if how == Crash::Power { "loses power" } else { "exits" };
         self.say(Who::Member(self.members[member].id), format_args!("{what}"));
         self.restarts.ended(member);
         if let Some(following) = &mut self.following {
@@ -126,7 +126,7 @@ impl World {
         self.members[member].crash(how);
         if !self.members[member].is_removed {
             if self.members[member].is_too_early && !self.members[member].can_start() {
-                self.say(Who::Member(self.members[member].id), format_args!("ends with code 16"));
+                self.say(Who::Member(self.members[member].id), format_args!("exits with code 16"));
                 self.members[member].binary = Release::NEXT;
             }
             let known = self.members[member].start(self.plan, HUB, &mut self.random);
@@ -135,7 +135,7 @@ impl World {
                 self.configured(&known);
             }
         }
-        // Its connections end, and the messages on them are lost.
+        // Its connections close, and their messages are lost.
         self.network.disconnect(member);
         for other in self.present().filter(|other| *other != member) {
             let gone = self.members[member].id;
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// Tells a member to stop. It is started again when it has finished its work.
+    /// Shuts a member down gracefully. It restarts once it has drained.
     fn stop(&mut self, member: usize) {
         if self.members[member].stopping.is_some() {
             return;
@@ -153,8 +153,8 @@ impl World {
         self.say(Who::Member(self.members[member].id), format_args!("is told to stop"));
         self.disconnect_clients(member);
         self.members[member].stopping = Some(BTreeSet::new());
-        self.members[member].stop_by_ms = self.now_ms + STOPS_WITHIN_MS;
-        // It may lead only since the request to pass the lead on.
+        self.members[member].stop_by_ms = self.now_ms + SHUTDOWN_TIMEOUT_MS;
+        // It may have become leader only after the request to transfer leadership.
         if self.random.one_in(2) {
             self.members[member].order.leader().hand_to(None);
         }
@@ -162,7 +162,7 @@ impl World {
             .for_each(|core| self.input((member, core), Input::Stop));
     }
 
-    /// Ends a member by a crash, or in order.
+    /// Crashes a member, or shuts it down gracefully if `how` is `None`.
     pub(super) fn end(&mut self, member: usize, how: Option<Crash>) {
         match how {
             Some(how) => self.crash(member, how),
@@ -170,12 +170,12 @@ impl World {
         }
     }
 
-    /// The same for all members at the same time.
+    /// Like [`World::end`], for all members at the same time.
     pub(super) fn end_all(&mut self, how: Option<Crash>) {
         self.present().for_each(|member| self.end(member, how));
     }
 
-    /// The clients of a member get no answers any more.
+    /// Disconnects a member's clients, whose requests get no response.
     fn disconnect_clients(&mut self, member: usize) {
         let asked = std::mem::take(&mut self.asked);
         for (id, (client, place)) in asked {
@@ -183,7 +183,7 @@ impl World {
                 if let Some(waits) = self.clients.get_mut(client) {
                     *waits = None;
                 }
-                self.say(Who::Client(client), format_args!("gets no answer to request {id}"));
+                self.say(Who::Client(client), format_args!("gets no response to request {id}"));
                 self.checker.disconnected(id, self.now_ms);
                 self.given_up.insert(id);
             } else {
@@ -201,7 +201,6 @@ impl World {
         }
     }
 
-    /// All members crash at the same time.
     pub(super) fn crash_all(&mut self, how: Crash) {
         self.end_all(Some(how));
     }

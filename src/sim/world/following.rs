@@ -1,4 +1,4 @@
-//! The cluster follows another one at first, and takes over from it.
+//! Runs in which the cluster starts as a standby and then takes over.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,23 +17,23 @@ use crate::sim::source::{Call, Follower, Source};
 use crate::sim::trace::Who;
 use crate::txn::cost;
 
-/// While the cluster takes over, its cores have so many turns until no member fails any more.
+/// Number of rounds with failures during the takeover.
 const ROUNDS: u64 = 15_000;
 
-/// A follower that waits for the answer to a call with this number, or has got it.
+/// A replicator, with the ID of the call it waits for, or that call's response.
 struct Running {
     follower: Follower,
     waits: Option<u64>,
     answer: Option<Result<Answer, Error>>,
 }
 
-/// What follows the source.
+/// The source and the standby's replicators.
 #[derive(Default)]
 pub(super) struct Following {
     source: Rc<RefCell<Source>>,
-    /// By member.
+    /// By member index.
     followers: BTreeMap<usize, Running>,
-    /// Calls that change an alarm of the source and have not arrived there yet.
+    /// In-flight calls that raise or clear an alarm at the source.
     calls: Vec<(u64, Option<(u64, bool)>)>,
     /// An earlier import.
     imported: Option<Import>,
@@ -41,7 +41,7 @@ pub(super) struct Following {
 }
 
 impl Following {
-    /// A member has answered a request of a follower, which may not wait for it any more.
+    /// Delivers a response to the replicator that waits for it, if any still does.
     pub(super) fn told(&mut self, id: u64, answer: &Result<Answer, Error>) {
         let waiting = self.followers.values_mut().find(|it| it.waits == Some(id));
         if let Some(running) = waiting {
@@ -53,8 +53,8 @@ impl Following {
         self.followers.remove(&member);
     }
 
-    /// A call arrives at the source, or its answer arrives here.
-    fn call_goes_on(&mut self, at: usize) {
+    /// Delivers a call to the source, or its response to the replicator.
+    fn advance_call(&mut self, at: usize) {
         if let Some((fence, on)) = self.calls[at].1.take() {
             return self.source.borrow_mut().set_fence(fence, on);
         }
@@ -62,20 +62,20 @@ impl Following {
         self.told(id, &Ok(Answer { revision: Revision::ZERO, reply: Reply::Done }));
     }
 
-    /// Checks the state after all work, when the cluster has taken over.
+    /// Checks the final state, after the takeover.
     pub(super) fn finish(&mut self, here: &States) -> Result<(), Violation> {
         while !self.calls.is_empty() {
-            self.call_goes_on(0);
+            self.advance_call(0);
         }
         if self.source.borrow().is_serving() {
-            return Err(Violation::new("the source accepts writes, and this cluster, too"));
+            return Err(Violation::new("both the source and this cluster accept writes"));
         }
         self.source.borrow().check(here)
     }
 }
 
 impl World {
-    /// A new cluster follows another one from the beginning.
+    /// Turns the new cluster into a standby.
     pub(super) fn begin_to_follow(&mut self) -> Result<(), End> {
         let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
         while !self.members.iter().flat_map(|it| &it.cores).all(|core| core.engine.follows()) {
@@ -96,14 +96,16 @@ impl World {
         following.has_taken_over
     }
 
-    /// Before the cluster has taken over, most requests go to the source. It must refuse the other writes. Later, some
-    /// clients still ask the source. Returns the request if it is for the cluster.
+    /// Routes a request, and returns it if it is for this cluster. Before the takeover, most
+    /// requests go to the source, and the standby must reject the remaining writes. Afterwards,
+    /// some clients still use the source.
     pub(super) fn pass_on(&mut self, request: Request) -> Option<Request> {
         let asks_source = match &request {
             _ if self.following.is_none() => false,
             _ if self.has_taken_over() => self.random.one_in(8),
             Request::Range(_) | Request::HashKv { .. } => false,
-            // The server passes these on, too: they latch their keys, which imports do not heed.
+            // The server proxies these too, because they latch their keys and imports ignore
+            // latches.
             Request::Txn(txn) if cost::only_reads(txn) => true,
             Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => !self.random.one_in(8),
             _ => true,
@@ -115,7 +117,7 @@ impl World {
         None
     }
 
-    /// One of the followers goes on, or gives up.
+    /// Lets a random replicator take a step, or give up.
     pub(super) fn follower_acts(&mut self) {
         let member = self.any_member();
         let takes_over = self.random.one_in(500);
@@ -125,9 +127,9 @@ impl World {
             let at = self.random.index(following.calls.len());
             let id = Some(following.calls[at].0);
             let is_awaited = following.followers.values().any(|it| it.waits == id);
-            // One that nobody waits for any more can arrive much later.
+            // An abandoned call can arrive much later.
             if is_awaited || self.random.one_in(50) {
-                following.call_goes_on(at);
+                following.advance_call(at);
             }
         }
         let core = &self.members[member].cores[0];
@@ -141,7 +143,7 @@ impl World {
                 following.followers.insert(member, running);
                 return;
             }
-            // It gives up, but what it has asked can still happen.
+            // It gives up, but its last call can still take effect.
             _ if !core.engine.follows() => return,
             _ => Running {
                 follower: Follower::new(&following.source, &self.members[member].order),
@@ -172,11 +174,11 @@ impl World {
         following.followers.insert(member, running);
     }
 
-    /// Before an import, an earlier one can arrive again.
+    /// Sometimes delivers a duplicate of an earlier import before a new one.
     fn import_again(&mut self, member: usize, request: &Request) {
         let Request::Import(import) = request else { return };
         let (is_repeated, is_kept) = (self.random.one_in(4), self.random.one_in(4));
-        let following = self.following.as_mut().expect("a follower asks");
+        let following = self.following.as_mut().expect("a replicator is running");
         if let Some(earlier) = following.imported.clone().filter(|_| is_repeated) {
             let earlier = Import { epoch: import.epoch, ..earlier };
             let client = self.clients.len() + member;
@@ -187,7 +189,8 @@ impl World {
         }
     }
 
-    /// The cluster follows and takes over, while members fail now and then. Then it must take over without failures.
+    /// Replicates and takes over amid occasional failures. If that does not succeed, the takeover
+    /// must complete once failures stop.
     pub(super) fn take_over(&mut self) -> Result<(), End> {
         if self.following.is_none() {
             return Ok(());
@@ -217,7 +220,7 @@ impl World {
         Err(self.stuck("the cluster does not take over").into())
     }
 
-    /// A member fails, or all of them work again.
+    /// Injects a failure, or clears all of them.
     fn fail(&mut self) {
         let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
         let leader = self.leader().filter(|_| self.random.one_in(2));

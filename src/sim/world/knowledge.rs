@@ -1,12 +1,12 @@
-//! Checks what a core knows when it acts. To do visible harm with too little knowledge takes several rare failures in a row,
-//! so these checks do not wait for that.
+//! Invariants on what a core knows when it acts. Violating one causes visible harm only after
+//! several rare failures in a row, so they are checked directly.
 
 use super::{CoreIndex, World};
 use crate::engine::PeerMessage;
 use crate::sim::check::Violation;
 
 impl World {
-    /// A member has told this version of the list of members.
+    /// Records that a member has reported this membership version as committed.
     pub(super) fn list_is_committed(&mut self, version: u64) {
         let first_cores = self.members.iter().filter_map(|member| member.cores.first());
         let term = first_cores.map(|core| core.engine.term()).max().unwrap_or(0);
@@ -20,11 +20,12 @@ impl World {
             return Ok(());
         }
         let core = &self.members[member].cores[core];
-        // A cluster that follows another one gets its users from there, with their revision.
+        // A standby takes its users, and their revision, from the source.
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
         }
-        // A control record takes effect only when W has reached its stamp (R13). Of a compaction, that can be seen.
+        // A control record takes effect only once W reaches its stamp (R13). That is observable for
+        // compactions.
         let (compacted, watermark) = (core.engine.compacted(), core.engine.order().watermark());
         if compacted > watermark {
             let text = format!("has compacted below {compacted}, and its watermark is {watermark}");
@@ -32,11 +33,13 @@ impl World {
         }
         let known = core.engine.list_version();
         for (_, message) in &core.fx.peers {
-            // With an older list, its quorum may not overlap with one that has committed entries (R4).
+            // With a stale membership, its quorum may not overlap one that has committed entries
+            // (R4).
             if let PeerMessage::AskEntries { term, .. } = message
                 && let Some((_, newer)) = self.lists.range(..term).find(|(_, it)| **it > known)
             {
-                let text = format!("takes a lane with list {known}, and {newer} is committed");
+                let text =
+                    format!("takes a lane with membership {known}, but {newer} is committed");
                 return Err(Violation::new(format!("member {} {text}", member + 1)));
             }
         }

@@ -1,4 +1,4 @@
-//! Clients write as fast as they can, while checkpoints take their time and members crash.
+//! Load runs: clients write at full speed, while checkpoints are slow and members crash.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -9,16 +9,15 @@ use super::World;
 use super::end::End;
 use crate::request::Request;
 
-/// How long clients write, in milliseconds.
+/// How long clients write.
 const LOAD_MS: u64 = 10_000;
 
-/// How many bytes clients write in a millisecond if nothing delays them: the memory that their versions need.
+/// The unthrottled write rate, measured as the memory that the versions need.
 const BYTES_PER_MS: i64 = 20_000;
 
-/// The longest time that a checkpoint takes.
+/// Maximum duration of a checkpoint.
 const BUILD_MS: u64 = 5_000;
 
-/// Milliseconds between two ticks of a core.
 const TICK_MS: u64 = 20;
 
 impl World {
@@ -63,7 +62,7 @@ impl World {
         Ok(())
     }
 
-    /// All cores, disks and connections do what they can.
+    /// Runs all cores, disks and connections for one millisecond.
     fn work_a_millisecond(&mut self) -> Result<(), End> {
         if self.now_ms.is_multiple_of(TICK_MS) {
             self.tick_all(0);
@@ -84,7 +83,7 @@ impl World {
         Ok(())
     }
 
-    /// A write of a long value, or of many short ones.
+    /// A write of one large value, or of many small ones.
     fn large_write(&mut self, has_long_value: bool) -> Request {
         let mut put = |bytes| {
             let key = format!("{}", self.random.below(if has_long_value { 8 } else { 2000 }));

@@ -1,4 +1,4 @@
-//! Messages between members: whether they arrive, and who refuses them.
+//! Delivery and rejection of messages between members.
 
 use cored_wal::disk::memory::Crash;
 
@@ -11,7 +11,7 @@ use crate::sim::nonsense::spoil;
 use crate::sim::trace::{Shown, Who};
 
 impl World {
-    /// Delivers a message, loses it, or duplicates it.
+    /// Delivers, drops or duplicates a message.
     pub(super) fn deliver_packet(&mut self) {
         let trace = self.trace();
         if let Some(packet) = self.network.deliver(&mut self.random, trace) {
@@ -19,23 +19,23 @@ impl World {
         }
     }
 
-    /// The other member ends its connections with one that sends impossible messages.
+    /// Closes the recipient's connections with a member that sent an invalid message.
     fn refuse(&mut self, from: usize, to: usize, impossible: &Impossible) {
-        self.say(Who::Network, format_args!("{} refuses {}: {impossible}", to + 1, from + 1));
+        self.say(Who::Network, format_args!("{} rejects {}: {impossible}", to + 1, from + 1));
         let gone = self.members[from].id;
         for core in 0..self.members[to].cores.len() {
             self.input((to, core), Input::PeerGone(gone));
         }
     }
 
-    /// One of the cores of the receiver gets the message.
+    /// Delivers a message to a random core of its recipient.
     pub(super) fn arrive(&mut self, Packet { from, to, mut message, .. }: Packet) {
         let trace = self.trace();
         if self.members.get(to).is_none_or(|member| member.is_removed) {
             return;
         }
         let core = self.random.index(self.members[to].cores.len());
-        // In each direction, both members decide.
+        // Both members check each other, in either direction.
         let (id, marks) = (self.members[from].id, self.members[from].marks());
         let accepted = self.members[to].accepts(id, marks);
         let (own, marks) = (self.members[to].id, self.members[to].marks());
@@ -54,7 +54,7 @@ impl World {
         let Member { release, is_too_early, .. } = self.members[to];
         if let Err(impossible) = release.run(|| message.check(self.lanes)) {
             let can_be = self.plan.nonsense || is_too_early;
-            assert!(can_be, "a message of a sound member: {impossible}");
+            assert!(can_be, "invalid message from a correct member: {impossible}");
             return self.refuse(from, to, &impossible);
         }
         let from = id;
@@ -63,7 +63,8 @@ impl World {
         core.inputs.push_back(Input::Peer(from, message));
     }
 
-    /// Whether `to` rejects the connection because its membership is too old to have `from`. It gets the newer one then.
+    /// Whether `to` rejects the connection because its membership is too old to include `from`. If
+    /// so, it receives the newer one.
     fn is_unknown(&mut self, from: usize, to: usize) -> bool {
         let (sender, receiver) = (&self.members[from], &self.members[to]);
         let is_listed = receiver.list.members.iter().any(|member| member.id == sender.id);
@@ -78,7 +79,7 @@ impl World {
         true
     }
 
-    /// A member refuses another one, or is refused.
+    /// Handles a connection that either side rejected.
     fn refused(&mut self, from: usize, to: usize, unfit: Unfit) {
         self.say(
             Who::Network,

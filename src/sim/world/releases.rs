@@ -1,5 +1,5 @@
-//! An operator replaces the members by those of the next release, one after the other, and back again, as in
-//! `docs/operations.md`, section "Upgrades". Sometimes a member is replaced too early on the way back.
+//! A simulated operator who does a rolling upgrade to the next release and then a downgrade, as in
+//! the "Upgrades" section of `docs/operations.md`. Sometimes a member is downgraded too early.
 
 use cored_wal::disk::memory::Crash;
 
@@ -11,25 +11,26 @@ use crate::request::Request;
 use crate::sim::member::Member;
 use crate::sim::trace::Who;
 
-/// A cluster has gone up and back after this number of steps of the operator.
+/// The upgrade and downgrade must finish within this many operator steps.
 const STEPS_MAX: usize = 1000;
 
 /// What the operator is doing.
 #[derive(Default)]
 pub(super) struct Operator {
-    /// Whether members are replaced by those of the older release.
+    /// Whether members are being downgraded.
     goes_back: bool,
-    /// Whether the cluster had the newer version before that, and was told to go back.
+    /// Whether the cluster reached the newer version, and the downgrade was enabled.
     has_enabled: bool,
 }
 
 impl Member {
-    /// The release that this member would have without a mistake of the operator. New members get the newest of these.
+    /// The release this member would run if the operator made no mistake. New members get the
+    /// latest of these.
     pub(super) fn intended_binary(&self) -> Release {
         if self.is_too_early { Release::NEXT } else { self.binary }
     }
 
-    /// The version of the cluster, if this member serves clients and can tell it.
+    /// The cluster version, if this member is serving and can report it.
     fn version(&self) -> Option<ClusterVersion> {
         self.cores[0].is_open.then(|| self.cores[0].engine.version())
     }
@@ -38,7 +39,7 @@ impl Member {
         self.version() == Some(ClusterVersion { release, downgrade: Downgrade::No })
     }
 
-    /// Whether a member of the older release can take this one's place, because the cluster was told to go back.
+    /// Whether this member is ready to be downgraded.
     fn is_converted(&self) -> bool {
         self.version().is_some_and(|version| version.downgrade != Downgrade::No)
             && !self.cores[0].engine.stats().has_newer_formats
@@ -46,8 +47,8 @@ impl Member {
 }
 
 impl World {
-    /// The next step of the operator. With `errs`, it can be a mistake, or a change of mind.
-    pub(super) fn operate(&mut self, errs: bool) {
+    /// Takes the operator's next step. With `makes_mistake`, that may be a mistake or a change of mind.
+    pub(super) fn operate(&mut self, makes_mistake: bool) {
         if self.correct_mistakes() {
             return;
         }
@@ -60,9 +61,9 @@ impl World {
         let all = |is: &dyn Fn(&Member) -> bool| members.iter().all(|at| is(&self.members[*at]));
         let is_newer = all(&|member| member.has_version(Release::NEXT));
         let is_converted = all(&Member::is_converted);
-        let errs = errs && self.random.one_in(4);
+        let makes_mistake = makes_mistake && self.random.one_in(4);
         let Operator { goes_back, has_enabled } = self.operator;
-        if older.is_empty() && (is_newer || has_enabled && !is_converted) && errs {
+        if older.is_empty() && (is_newer || has_enabled && !is_converted) && makes_mistake {
             let member = self.any_of(&newer);
             self.members[member].is_too_early = true;
             self.replace(member, Release::default());
@@ -72,7 +73,7 @@ impl World {
                 self.ask(client, Request::Downgrade { to: Some(Release::default()) });
             }
         } else if !goes_back && !older.is_empty() {
-            if errs && !newer.is_empty() {
+            if makes_mistake && !newer.is_empty() {
                 self.operator.goes_back = true;
             } else {
                 let member = self.any_of(&older);
@@ -82,7 +83,8 @@ impl World {
             && (newer.is_empty() || has_enabled)
             && all(&|member| member.has_version(Release::default()))
         {
-            // It has also ended if the only member was replaced too early, and others have joined since.
+            // The downgrade is also over if the only member was downgraded too early, and others
+            // have joined since.
             self.operator = Operator::default();
         } else if goes_back && !newer.is_empty() && (is_converted || !older.is_empty()) {
             let member = self.any_of(&newer);
@@ -103,7 +105,7 @@ impl World {
         self.end(member, how);
     }
 
-    /// Starts the next release again where a member was replaced too early. Returns whether there is one.
+    /// Upgrades a member that was downgraded too early. Returns whether there is one.
     pub(super) fn correct_mistakes(&mut self) -> bool {
         let early = self.present().find(|at| self.members[*at].is_too_early);
         if let Some(early) = early.filter(|at| self.members[*at].binary < Release::NEXT) {
@@ -112,8 +114,8 @@ impl World {
         early.is_some()
     }
 
-    /// When members connect, they tell each other their releases and the version of the cluster. Returns whether both know
-    /// that version.
+    /// Exchanges releases and cluster versions, as members do when they connect. Returns whether
+    /// both support the cluster version.
     pub(super) fn know_version(&mut self, from: usize, to: usize) -> bool {
         for (one, other) in [(from, to), (to, from)] {
             let Member { release, is_too_early, id, .. } = self.members[one];
@@ -133,7 +135,7 @@ impl World {
         true
     }
 
-    /// The cluster goes up to the next release, and back.
+    /// Upgrades the cluster to the next release, and downgrades it again.
     pub(super) fn change_release(&mut self) -> Result<(), End> {
         let mut was_newer = false;
         for _ in 0..STEPS_MAX {

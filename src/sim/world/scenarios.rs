@@ -1,4 +1,4 @@
-//! Scenarios for the end of a run. Random failures rarely produce them.
+//! Scripted scenarios for the end of a run, which random failures rarely produce.
 
 use std::sync::Arc;
 
@@ -17,33 +17,34 @@ use crate::sim::client;
 use crate::sim::member::Member;
 use crate::sim::trace::Who;
 
-/// The longest time for an election. Most take less than 5 s here, because each message takes about 100 ms.
+/// Maximum duration of an election. Most take under 5 s here, with about 100 ms per message.
 const WITHIN_MS: u64 = 20_000;
 
-/// The longest time in which a leader goes on although a write to its disks hangs: an election timeout, and some messages.
-const HANGS_WITHIN_MS: u64 = 2500;
+/// How long a leader may keep leading while a disk write stalls: an election timeout plus a few
+/// messages.
+const STALL_STEP_DOWN_MS: u64 = 2500;
 
-/// The longest time until writes are refused or accepted after disks have changed.
+/// How soon writes must be rejected or accepted after disks fill up or are freed.
 const DISKS_WITHIN_MS: u64 = 60_000;
 
-/// What is left on a disk that others have filled, in segments for each log.
+/// Free space on a full disk, in segments per log.
 const FULL_SEGMENTS: usize = 200;
 
-/// How often a member with a damaged checkpoint is asked for its data. A second is between two of these requests, about.
+/// How often a member with a corrupt checkpoint is queried, about a second apart.
 const REPAIR_TRIES: usize = 60;
 
 impl World {
-    /// Pauses the leader until the others have elected another one, which must be possible without it. Then the old
-    /// leader continues, but hears nothing. It must not answer with what it knew. Finally the new leader loses power during
-    /// many writes, as soon as it has answered one. So the others do not know yet which of them are committed, and the old
-    /// leader has entries that nobody else has.
+    /// Pauses the leader until the others elect a new one. The old leader then resumes but receives
+    /// nothing, and must not respond from its stale state. Finally, the new leader loses power
+    /// during many writes, right after acknowledging one. The others then do not know which writes
+    /// are committed, and the old leader has entries that nobody else has.
     pub(super) fn replace_leader(&mut self) -> Result<(), End> {
         let old = self.leader().expect("there is a leader after all work");
         let (key, lease) = (Bytes::from_static(b"a"), LeaseId(1));
         let read = || Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
-        self.ask_core_of(old, 0, Request::LeaseGrant { id: lease, ttl_s: 30 });
+        self.send_to_member(old, 0, Request::LeaseGrant { id: lease, ttl_s: 30 });
         self.finish_work()?;
-        self.ask_core_of(old, 0, read());
+        self.send_to_member(old, 0, read());
         for _ in 0..self.random.below(200) {
             self.work()?;
         }
@@ -58,8 +59,8 @@ impl World {
                 1 => Request::LeaseKeepAlive { ids: vec![lease] },
                 _ => self.any_put(),
             };
-            self.ask_core_of(old, client, request);
-            // First all cores but one continue.
+            self.send_to_member(old, client, request);
+            // At first, all cores but one resume.
             self.paused.truncate(usize::from(client < 6));
             for _ in 0..20 {
                 self.work()?;
@@ -67,7 +68,7 @@ impl World {
         }
         for client in 10..self.clients.len() {
             let put = self.any_put();
-            self.ask_core_of(new, client, put);
+            self.send_to_member(new, client, put);
         }
         self.write_at(new)?;
         self.network.repair();
@@ -75,15 +76,16 @@ impl World {
         Ok(())
     }
 
-    /// Two voters besides the leader; `None` if there are fewer.
+    /// Two voters other than the leader, if there are that many.
     fn two_followers(&self, leader: usize) -> Option<(usize, usize)> {
         let voters = Voters::from(&self.configuration).voters;
         let mut others = voters.iter().map(|id| *id as usize - 1).filter(|at| *at != leader);
         others.next().zip(others.next())
     }
 
-    /// The leader is paused, and replaced. A client writes with the help of a follower, which starts again, and then hears only
-    /// the old leader, which has continued and does not know the write. The follower must not show less than before.
+    /// The leader is paused and replaced. A client writes through a follower, which then restarts
+    /// and hears only from the resumed old leader, which lacks the write. The follower must not go
+    /// back in time.
     pub(super) fn hear_old_leader(&mut self) -> Result<(), End> {
         let old = self.leader().expect("there is a leader after all work");
         let Some((one, two)) = self.two_followers(old) else { return Ok(()) };
@@ -105,14 +107,14 @@ impl World {
         Ok(())
     }
 
-    /// A follower misses so much that it needs a checkpoint, perhaps a new one. It comes back when the other follower is lost,
-    /// while the leader begins any kind of work. None of that work may keep the checkpoint from being made: it cannot end
-    /// without a quorum.
+    /// A follower falls so far behind that it needs a checkpoint, possibly a new one. It returns
+    /// just as the other follower is lost and the leader starts arbitrary work. That work cannot
+    /// finish without a quorum, so it must not block the checkpoint.
     pub(super) fn need_member_that_is_behind(&mut self) -> Result<(), End> {
         let leader = self.leader().expect("there is a leader after all work");
         let Some((behind, lost)) = self.two_followers(leader) else { return Ok(()) };
         self.isolate(behind);
-        // More than the leader keeps for a member that is away, and less than makes a checkpoint due.
+        // More than the leader retains for an absent member, but less than triggers a checkpoint.
         for _ in 0..self.members[leader].sizes.memory_bytes * 2 / 3 / 500 {
             self.write_value_at(leader, vec![b'v'; 500].into())?;
         }
@@ -139,7 +141,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets some time pass.
+    /// Runs for `ms` of simulated time.
     fn work_for(&mut self, ms: u64) -> Result<(), End> {
         for _ in 0..ms {
             self.work()?;
@@ -148,8 +150,8 @@ impl World {
         Ok(())
     }
 
-    /// Transfers the leadership to a member that has a paused core, so that it cannot take all lanes. It must give the
-    /// leadership to another member.
+    /// Transfers leadership to a member with a paused core, which therefore cannot take all lanes.
+    /// It must pass leadership on.
     pub(super) fn elect_paused_member(&mut self) -> Result<(), End> {
         let leader = self.leader().expect("there is a leader after all work");
         let voters = Voters::from(&self.configuration).voters;
@@ -167,14 +169,14 @@ impl World {
         self.members[leader].order.leader().hand_to(Some(self.members[next].id));
         self.members[leader].cores[0].woken = true;
         self.work_until("the old leader serves", |world| world.leaders().count() == 0)?;
-        // It may be about to start again. Then all its cores go on.
+        // It may be about to restart, which resumes all its cores.
         let leads = |world: &World| world.leaders().any(|it| it != next || world.paused.is_empty());
         self.work_until("no member leads", leads)?;
         self.write_at(leader)
     }
 
-    /// A core of the leader stands still, but not that of lane 0, whose heartbeats go on. Another member must lead, also when
-    /// the first one was elected again.
+    /// One of the leader's cores stalls, while lane 0's core keeps sending heartbeats. Another
+    /// member must take over, even if the first is reelected.
     pub(super) fn stall_leaders_core(&mut self) -> Result<(), End> {
         let old = self.leader().expect("there is a leader after all work");
         let Member { id, cores, .. } = &self.members[old];
@@ -186,7 +188,7 @@ impl World {
         self.paused.push((old, 1));
         for _ in 0..2 {
             let is_replaced = |world: &World| world.leaders().any(|it| it != old);
-            self.work_until("a leader whose core stands still is not replaced", is_replaced)?;
+            self.work_until("a leader with a stalled core is not replaced", is_replaced)?;
             let new = self.leaders().find(|it| *it != old).expect("just seen");
             self.write_at(new)?;
             self.members[new].order.leader().hand_to(Some(id));
@@ -197,8 +199,8 @@ impl World {
         Ok(())
     }
 
-    /// Core 0 of a new leader stands still before its other cores have heard that the epoch begins. Meanwhile, they commit
-    /// writes of the next leader.
+    /// A new leader's core 0 stalls before its other cores learn that the epoch has started.
+    /// Meanwhile, they commit the next leader's writes.
     pub(super) fn stall_new_leader(&mut self) -> Result<(), End> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
@@ -212,22 +214,21 @@ impl World {
         self.say(self.members[late].cores[0].who, format_args!("is paused"));
         self.paused.push((late, 0));
         let next = |world: &World| world.leaders().find(|it| *it != late);
-        self.work_until("a leader that stands still is not replaced", |world| {
-            next(world).is_some()
-        })?;
+        self.work_until("a stalled leader is not replaced", |world| next(world).is_some())?;
         let next = next(self).expect("just seen");
         (0..4).try_for_each(|_| self.write_at(next))
     }
 
-    /// Fills the disks of a voter. Writes go on, and another member leads. Then so many voters have no space, or cannot be
-    /// reached, that writes need a full disk: they are refused, and accepted again when there is enough space.
+    /// Fills one voter's disks: writes continue, under another leader. Then enough voters are full
+    /// or unreachable that a quorum needs a full disk: writes are rejected until there is space
+    /// again.
     pub(super) fn fill_disks(&mut self) -> Result<(), End> {
         let voters = Voters::from(&self.configuration).voters;
         if voters.len() < 3 {
             return Ok(());
         }
         self.was_full = true;
-        // Members tell each other once a second whether their disks are full, and some had full ones before.
+        // Members report full disks once a second, so let stale reports clear.
         self.be_idle()?;
         self.write_until(true, &[])?;
         let leader = self.leader().expect("there is a leader after all work");
@@ -245,9 +246,9 @@ impl World {
             self.tick_all(200);
         }
         if self.refused > refused {
-            return Err(self.stuck("writes are refused because of one full disk").into());
+            return Err(self.stuck("writes are rejected because of one full disk").into());
         }
-        // With these, fewer than a quorum have space.
+        // With these full too, less than a quorum has space.
         let more = &order[1..voters.len().div_ceil(2)];
         let leader = self.leader().expect("it has just written");
         for member in more.iter().copied() {
@@ -272,8 +273,9 @@ impl World {
         self.members[member].fill_disks(FULL_SEGMENTS, trace);
     }
 
-    /// Writes until that is accepted, or refused, which must not take longer than [`DISKS_WITHIN_MS`]. The disks of the members
-    /// in `full` are filled again if they restart, as they do after they have copied a checkpoint.
+    /// Writes until a write is accepted (or rejected, if not `accepted`), for at most
+    /// [`DISKS_WITHIN_MS`]. Refills the disks of the members in `full` if they restart, as they do
+    /// after copying a checkpoint.
     fn write_until(&mut self, accepted: bool, full: &[usize]) -> Result<(), End> {
         let by_ms = self.now_ms + DISKS_WITHIN_MS;
         while self.now_ms <= by_ms {
@@ -286,47 +288,52 @@ impl World {
             self.work_until("no member leads", |world| world.leader().is_some())?;
             let leader = self.leader().expect("just seen");
             self.write_at(leader)?;
-            // There are other errors, too.
-            let has_come = match accepted {
+            // The write may also have failed with another error.
+            let is_reached = match accepted {
                 true => self.checker.newest_told() > told,
                 false => self.refused > refused,
             };
-            if has_come {
+            if is_reached {
                 return Ok(());
             }
             self.tick_all(1000);
         }
-        let what = if accepted { "writes are refused" } else { "writes need a full disk" };
+        let what = if accepted { "writes are rejected" } else { "writes need a full disk" };
         Err(self.stuck(what).into())
     }
 
-    /// The disks of a member hang, mostly those of the leader. Its heartbeats go on, but another member must lead, and writes
-    /// must succeed.
+    /// One member's disks stall, usually the leader's. Its heartbeats continue, but another member
+    /// must lead, and writes must succeed.
     pub(super) fn hang_disks(&mut self) -> Result<(), End> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
         }
         self.write_until(true, &[])?;
         let old = self.leader().expect("it has just written");
-        let sick = if self.random.one_in(2) { old } else { self.any_member() };
-        self.members[sick].disks_hang = true;
-        self.say(Who::Member(self.members[sick].id), format_args!("has disks that hang"));
-        // Without a write, nobody notices the disks. Some puts are refused, because they have an old token.
+        let stalled = if self.random.one_in(2) { old } else { self.any_member() };
+        self.members[stalled].disks_hang = true;
+        self.say(Who::Member(self.members[stalled].id), format_args!("has stalled disks"));
+        // A stall shows only on a write. Send several, since some are rejected for a stale token.
         for client in 2..10 {
             let put = self.any_put();
-            self.ask_core_of(old, client, put);
+            self.send_to_member(old, client, put);
         }
-        let has_given_up = |world: &World| world.leaders().all(|it| it != sick);
-        self.work_within(HANGS_WITHIN_MS, "a leader whose disks hang goes on", has_given_up)?;
+        let has_given_up = |world: &World| world.leaders().all(|it| it != stalled);
+        self.work_within(
+            STALL_STEP_DOWN_MS,
+            "a leader with stalled disks keeps leading",
+            has_given_up,
+        )?;
         self.write_until(true, &[])
     }
 
-    /// Each write to the disks of the leader takes 500 ms, so another member must lead. If the others need 400 ms, none may.
+    /// Each of the leader's disk writes takes 500 ms, so another member must take over, unless the
+    /// others take 400 ms too.
     pub(super) fn slow_down_disks(&mut self) -> Result<(), End> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
         }
-        // A core that stood still before reports within a second that it runs again.
+        // A previously stalled core reports within a second that it is running again.
         self.be_idle()?;
         let old = self.leader().expect("there is a leader after all work");
         let are_all_slow = self.random.one_in(2);
@@ -334,7 +341,7 @@ impl World {
         for _ in 0..if are_all_slow { 25 } else { 100 } {
             if self.clients[1].is_none() {
                 let put = self.any_put();
-                self.ask_core_of(old, 1, put);
+                self.send_to_member(old, 1, put);
             }
             for tick in 0..6 {
                 for (at, member) in self.members.iter_mut().enumerate() {
@@ -356,8 +363,9 @@ impl World {
         }
     }
 
-    /// One member misses a write. Then all end, one of the others loses its disk, and these two start first. They are a
-    /// majority, but must not go on without the write. Only some runs end with members that can do that.
+    /// One member misses a write. Then all crash, another one loses its disk, and these two restart
+    /// first. They form a majority, but must not proceed without the write. Only some runs end with
+    /// a suitable membership.
     pub(super) fn lose_disk(&mut self) -> Result<(), End> {
         let voters = Voters::from(&self.configuration).voters;
         let of_voters = |at: &usize| voters.contains(&self.members[*at].id);
@@ -367,7 +375,7 @@ impl World {
         };
         let mut others = [*one, *two, *three].into_iter().filter(|at| *at != leader);
         let (behind, lost) = (others.next().expect("two"), others.next().expect("two"));
-        // A member that began alone makes a new cluster of its own when it has lost its disk.
+        // A member that started alone forms a new cluster after losing its disk.
         if !present.iter().all(of_voters) || self.plan.members == 1 {
             return Ok(());
         }
@@ -395,25 +403,25 @@ impl World {
         Ok(())
     }
 
-    /// All members end, and start without a connection. Each must show at least what it has shown before, or nothing. If it
-    /// had time to log what is committed, it must show that.
+    /// All members restart in isolation. Each must expose at least what it did before, or nothing.
+    /// A member that had time to log its commit indexes must serve reads.
     pub(super) fn ask_members_alone(&mut self) -> Result<(), End> {
         let had_time = self.random.one_in(2);
         if had_time {
-            // No lease can end and delete keys from now on.
+            // Revoke all leases, so that none can expire and delete keys.
             for lease in 1..=client::LEASES {
                 let (id, forbidden) = (LeaseId(lease as i64), Arc::default());
                 self.ask(0, Request::LeaseRevoke { id, forbidden });
                 self.finish_work()?;
             }
-            // The commit indexes are logged at the second tick without writes. Before, alarms of full disks may end, of which
-            // members tell each other once a second.
+            // Commit indexes are logged on the second tick without writes. Before that, full-disk
+            // alarms may still clear, which members report once a second.
             self.be_idle()?;
         } else {
             for client in 0..self.clients.len() {
                 let member = self.any_member();
                 let put = self.any_put();
-                self.ask_core_of(member, client, put);
+                self.send_to_member(member, client, put);
             }
             for _ in 0..self.random.below(400) {
                 self.work()?;
@@ -421,7 +429,7 @@ impl World {
         }
         let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
         if had_time && how.is_none() {
-            // A member that stops logs what is committed, and needs no time before that.
+            // A graceful shutdown logs the commit indexes, so it needs no idle time.
             self.write_at(self.leader().expect("there is a leader after all work"))?;
             self.finish_work()?;
         }
@@ -448,13 +456,16 @@ impl World {
             !voters.contains(&self.members[*member].id) || reads.iter().any(|(of, _)| of == member)
         };
         if had_time && !present.iter().all(answers) {
-            return Err(self.stuck("a member that has everything does not answer alone").into());
+            return Err(self
+                .stuck("a member that has everything does not serve reads alone")
+                .into());
         }
         Ok(())
     }
 
-    /// A single member loses power when the end of a lease is on its disk, but not a write before it. So the lease goes on,
-    /// also after one more start, for which the void record is still in the log.
+    /// A single member loses power when a lease revocation is on disk but an earlier write is not.
+    /// The lease must survive, even after another restart that still finds the void record in the
+    /// log.
     pub(super) fn void_end_of_lease(&mut self) -> Result<(), End> {
         let id = LeaseId(1);
         let revoke = || Request::LeaseRevoke { id, forbidden: Arc::default() };
@@ -473,27 +484,27 @@ impl World {
         self.crash(0, Crash::Power);
         self.members[0].disks_hang = false;
         self.ask(0, Request::LeaseKeepAlive { ids: vec![id] });
-        self.work_until("a renewal gets no answer", |world| world.clients[0].is_none())?;
+        self.work_until("a renewal gets no response", |world| world.clients[0].is_none())?;
         self.write_at(0)?;
         self.crash(0, Crash::Kill);
         Ok(())
     }
 
-    /// Damages a block in the newest checkpoint of a member. It may refuse requests then, but must not return wrong data,
-    /// and must copy the checkpoint of another member.
+    /// Corrupts a block in a member's latest checkpoint. The member may then reject requests, but
+    /// must not return wrong data, and must copy another member's checkpoint.
     pub(super) fn damage_checkpoint(&mut self) -> Result<(), End> {
         let member = self.any_member();
         if !self.members[member].checkpoints.damage(&mut self.random) {
             return Ok(());
         }
         let who = Who::Member(self.members[member].id);
-        self.say(who, format_args!("has a damaged checkpoint"));
+        self.say(who, format_args!("has a corrupt checkpoint"));
         self.is_damaged = true;
         self.crash(member, Crash::Kill);
         self.digests.clear();
         for _ in 0..REPAIR_TRIES {
             self.finish_work()?;
-            self.ask_core_of(member, 0, Request::HashKv { revision: 0 });
+            self.send_to_member(member, 0, Request::HashKv { revision: 0 });
             self.finish_work()?;
             if !self.digests.is_empty() {
                 let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Corrupt as i32);
@@ -504,19 +515,19 @@ impl World {
             }
             self.tick_all(500);
         }
-        Err(self.stuck("a damaged checkpoint is not replaced").into())
+        Err(self.stuck("a corrupt checkpoint is not replaced").into())
     }
 
-    fn ask_core_of(&mut self, member: usize, client: usize, request: Request) -> u64 {
+    fn send_to_member(&mut self, member: usize, client: usize, request: Request) -> u64 {
         let core = self.random.index(self.members[member].cores.len());
         self.ask_at((member, core), client, request)
     }
 
-    /// Reads a key that the member can read without the leader.
+    /// Sends a serializable read, which needs no leader.
     fn read_alone(&mut self, member: usize, client: usize) -> u64 {
         let (key, serializable) = (Bytes::from_static(b"a"), true);
         let read = pb::RangeRequest { key, serializable, ..Default::default() };
-        self.ask_core_of(member, client, Request::Range(read))
+        self.send_to_member(member, client, Request::Range(read))
     }
 
     fn any_put(&mut self) -> Request {
@@ -528,18 +539,18 @@ impl World {
         Request::Put(pb::PutRequest { key, value, ..Default::default() })
     }
 
-    /// Writes a key with the help of this member, and waits for the answer.
+    /// Writes a key through `member`, and waits for the response.
     fn write_at(&mut self, member: usize) -> Result<(), End> {
         self.write_value_at(member, Bytes::new())
     }
 
     fn write_value_at(&mut self, member: usize, value: Bytes) -> Result<(), End> {
         let put = self.put_of(value);
-        self.ask_core_of(member, 1, put);
-        self.work_until("a write gets no answer", |world| world.clients[1].is_none())
+        self.send_to_member(member, 1, put);
+        self.work_until("a write gets no response", |world| world.clients[1].is_none())
     }
 
-    /// Works until `is_done`, which must not take longer than [`WITHIN_MS`].
+    /// Runs until `is_done`, for at most [`WITHIN_MS`].
     pub(super) fn work_until(
         &mut self,
         what: &str,
