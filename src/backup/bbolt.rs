@@ -1,12 +1,13 @@
-//! Reads and writes bbolt files, the format of etcd's database. Files are not trusted: everything that is read is
-//! checked.
+//! Reads and writes bbolt files, etcd's database format. Input is untrusted and validated as it is
+//! read.
 //!
-//! This module knows pages, trees and buckets; [`super::etcd`] knows their content. It has no updates, transactions or
-//! free list: a backup is read or written sequentially, from its first key to its last.
+//! This module handles pages, trees and buckets; [`super::etcd`] interprets their contents.
+//! Updates, transactions and page reuse are not supported: a backup is read or written
+//! sequentially, in key order.
 //!
-//! All numbers are little-endian. A file is an array of pages of equal size, a power of two; etcd uses the page size
-//! of the operating system. If the content of a page is longer than that, it continues in the `overflow` pages that
-//! follow.
+//! All integers are little-endian. A file is an array of pages whose size is a power of two; etcd
+//! uses the OS page size. Content that does not fit in one page continues in the `overflow` pages
+//! that follow.
 //!
 //! ```text
 //! page      offset  size  field
@@ -18,7 +19,7 @@
 //!
 //! meta           0     4  magic      0xED0CDAED                     in pages 0 and 1, after the page header;
 //!                4     4  version    2                              the one with a valid checksum and the
-//!                8     4  page_bytes                                higher transaction counts
+//!                8     4  page_bytes                                higher transaction is used
 //!               12     4  flags      0
 //!               16     8  root       page of the tree of buckets
 //!               24     8  sequence   0
@@ -27,12 +28,12 @@
 //!               48     8  transaction
 //!               56     8  checksum   64-bit FNV-1a over the 56 bytes above
 //!
-//! branch         0     4  pos        offset of the key, from the begin of this element
+//! branch         0     4  pos        offset of the key, from the start of this element
 //! element        4     4  key_bytes
 //!                8     8  child      the page with the keys from this one up to the next element's
 //!
 //! leaf           0     4  flags      1: the value is a bucket
-//! element        4     4  pos        offset of the key, from the begin of this element; the value follows it
+//! element        4     4  pos        offset of the key, from the start of this element; the value follows it
 //!                8     4  key_bytes
 //!               12     4  value_bytes
 //!
@@ -48,41 +49,34 @@ mod write;
 
 pub use write::{Layout, Tree, Writer};
 
-/// The magic number of a meta page.
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const META: u16 = 4;
 const FREE_LIST: u16 = 16;
-/// Flag of a leaf element: the value is a bucket.
+/// Leaf element flag: the value is a bucket.
 const IS_BUCKET: u32 = 1;
-/// `freelist` of a meta page if the free list is not stored.
+/// The meta page's `freelist` value when no free list is stored.
 const NO_FREE_LIST: u64 = u64::MAX;
 const PAGE_HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
 const BUCKET_HEADER_BYTES: usize = 16;
 const META_BYTES: usize = 64;
-/// The page sizes with which bbolt looks for the second meta page.
+/// The range of page sizes that bbolt tries when it searches for the second meta page.
 const PAGE_BYTES_MIN: u64 = 1 << 10;
 const PAGE_BYTES_MAX: u64 = 1 << 24;
-/// Most levels of a tree. A branch page has at least two children, so even a file of 2^64 bytes needs fewer.
+/// Maximum tree depth. A branch page has at least two children, so even a 2^64-byte file stays
+/// below it.
 const DEPTH_MAX: usize = 64;
 
-/// Why a file cannot be read.
+/// An error reading a bbolt file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// There is no valid meta page.
     #[error("not a bbolt file: no valid meta page")]
     Foreign,
-    /// A part of the file is damaged.
-    #[error("damaged at byte {offset}: {why}")]
-    Damaged {
-        /// Offset in the file.
-        offset: u64,
-        /// What is wrong.
-        why: &'static str,
-    },
+    #[error("corrupt at byte {offset}: {why}")]
+    Damaged { offset: u64, why: &'static str },
 }
 
 fn damaged<T>(offset: u64, why: &'static str) -> Result<T, Error> {
@@ -101,34 +95,35 @@ pub struct Database<'a> {
 }
 
 impl<'a> Database<'a> {
-    /// Whether this is a bbolt file, which may be damaged.
+    /// Returns whether `bytes` looks like a bbolt file. It may still be corrupt.
     #[must_use]
     pub fn is_one(bytes: &[u8]) -> bool {
         let magic = |at: u64| {
             let at = usize::try_from(at).ok()? + PAGE_HEADER_BYTES;
             Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?) == MAGIC)
         };
-        magic(0) == Some(true) || second_places().any(|at| magic(at) == Some(true))
+        magic(0) == Some(true) || second_meta_offsets().any(|at| magic(at) == Some(true))
     }
 
     /// Reads only the meta pages. O(1).
     ///
     /// # Errors
-    /// [`Error::Foreign`] without a valid meta page, [`Error::Damaged`] if the file is too short.
+    /// [`Error::Foreign`] if there is no valid meta page, [`Error::Damaged`] if the file is
+    /// truncated.
     pub fn open(bytes: &'a [u8]) -> Result<Database<'a>, Error> {
         let first = Database::from_meta(bytes, 0);
-        // The offset of the second meta page is the page size, which only the first one has. Without the first, try
-        // all.
+        // The second meta page is at offset `page_bytes`, which is read from the first. If the
+        // first is invalid, try every page size.
         let second = match &first {
             Some(first) => Database::from_meta(bytes, first.page_bytes),
-            None => second_places()
+            None => second_meta_offsets()
                 .find_map(|at| Database::from_meta(bytes, at).filter(|meta| meta.page_bytes == at)),
         };
         let newest = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
         let database = newest.ok_or(Error::Foreign)?;
         let size = database.pages.checked_mul(database.page_bytes);
         if size.is_none_or(|size| size > bytes.len() as u64) {
-            return damaged(bytes.len() as u64, "the file ends before its last page");
+            return damaged(bytes.len() as u64, "the file is truncated");
         }
         Ok(database)
     }
@@ -162,22 +157,19 @@ impl<'a> Database<'a> {
         self.bytes
     }
 
-    /// Bytes of all pages. The file may be longer.
+    /// The total size of all pages. The file may be larger.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.pages * self.page_bytes
     }
 
-    /// The bucket that has all others.
+    /// The top-level bucket, which contains all others.
     #[must_use]
     pub fn root(&self) -> Bucket<'a> {
         Bucket { database: *self, root: Root::Page(self.root) }
     }
 
-    /// The bucket with this name, if there is one. O(buckets).
-    ///
-    /// # Errors
-    /// The tree of buckets is damaged.
+    /// Looks up a top-level bucket by name. O(buckets).
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket<'a>>, Error> {
         for entry in self.root().entries() {
             let entry = entry?;
@@ -190,16 +182,16 @@ impl<'a> Database<'a> {
 
     fn page(&self, id: u64) -> Result<Page<'a>, Error> {
         if id < 2 || id >= self.pages {
-            return damaged(0, "a tree points to a page that the file does not have");
+            return damaged(0, "page ID out of range");
         }
         let at = id * self.page_bytes;
         let header = &self.bytes[at as usize..][..PAGE_HEADER_BYTES];
         let overflow = u64::from(u32_at(header, 12).unwrap_or(0));
         if u64_at(header, 0) != Some(id) {
-            return damaged(at, "the page is not the one that belongs there");
+            return damaged(at, "page ID does not match its offset");
         }
         if overflow >= self.pages - id {
-            return damaged(at + 12, "the page goes on behind the end of the file");
+            return damaged(at + 12, "page extends past the end of the file");
         }
         let len = (overflow + 1) * self.page_bytes;
         Page::new(at, &self.bytes[at as usize..(at + len) as usize])
@@ -221,7 +213,7 @@ enum Root<'a> {
 }
 
 impl<'a> Bucket<'a> {
-    /// All entries in the order of their keys.
+    /// Iterates over all entries in key order.
     #[must_use]
     pub fn entries(&self) -> Entries<'a> {
         Entries {
@@ -234,10 +226,7 @@ impl<'a> Bucket<'a> {
         }
     }
 
-    /// The last entry. O(depth).
-    ///
-    /// # Errors
-    /// A page on the path to it is damaged.
+    /// Returns the last entry. O(depth).
     pub fn last(&self) -> Result<Option<Entry<'a>>, Error> {
         let mut page = self.root.page(&self.database)?;
         for _ in 0..DEPTH_MAX {
@@ -257,34 +246,29 @@ impl<'a> Root<'a> {
             Root::Page(id) => database.page(id),
             Root::Inline(at, bytes) => match Page::new(at, bytes)? {
                 page if page.kind == Kind::Leaf => Ok(page),
-                page => damaged(page.at, "an inline page is no leaf"),
+                page => damaged(page.at, "inline page is not a leaf"),
             },
         }
     }
 }
 
-/// A key with its value.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
     /// Never empty.
     pub key: &'a [u8],
-    /// The value, or the bytes of the bucket.
+    /// The value, or the encoded bucket if `is_bucket`.
     pub value: &'a [u8],
-    /// Whether the value is a bucket.
     pub is_bucket: bool,
     /// File offset of the key. The value follows it.
     pub at: u64,
 }
 
 impl<'a> Entry<'a> {
-    /// The value as a bucket.
-    ///
-    /// # Errors
-    /// The value is not a bucket, or too short.
+    /// Opens the value as a nested bucket.
     pub fn bucket(&self, database: &Database<'a>) -> Result<Bucket<'a>, Error> {
         let at = self.at + self.key.len() as u64;
         let root = match u64_at(self.value, 0) {
-            _ if !self.is_bucket => return damaged(at, "a value stands where a bucket belongs"),
+            _ if !self.is_bucket => return damaged(at, "expected a bucket, found a value"),
             Some(0) if self.value.len() >= BUCKET_HEADER_BYTES => {
                 let inline = &self.value[BUCKET_HEADER_BYTES..];
                 Root::Inline(at + BUCKET_HEADER_BYTES as u64, inline)
@@ -296,7 +280,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// See [`Bucket::entries`]. Checks that the keys ascend and are in the range of their branch. Ends after an error.
+/// An iterator over a bucket. Checks that keys ascend and lie within their branch's range. Stops
+/// after the first error.
 #[derive(Debug)]
 pub struct Entries<'a> {
     database: Database<'a>,
@@ -306,7 +291,7 @@ pub struct Entries<'a> {
     previous: Option<&'a [u8]>,
     /// Number of visited pages. If it exceeds the pages of the file, the pages form a cycle.
     pages: u64,
-    /// Pages that were visited since this was emptied last. Only [`Database::check`] uses it.
+    /// Pages visited since the list was last drained. Only used by [`Database::check`].
     fresh: Option<Vec<Page<'a>>>,
 }
 
@@ -323,7 +308,7 @@ impl<'a> Iterator for Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
-    /// Ends the iteration.
+    /// Stops the iteration.
     pub fn end(&mut self) {
         self.begin = None;
         self.path.clear();
@@ -350,11 +335,11 @@ impl<'a> Entries<'a> {
                 Kind::Branch => {
                     let (key, child) = page.branch(index)?;
                     if self.previous.is_some_and(|previous| previous >= key) {
-                        return damaged(page.at, "the keys of the page do not ascend");
+                        return damaged(page.at, "keys are out of order");
                     }
                     let child = self.database.page(child)?;
                     if child.first_key()?.is_some_and(|first| first < key) {
-                        return damaged(child.at, "the page begins before its branch says");
+                        return damaged(child.at, "page's first key is below its branch key");
                     }
                     self.descend(child)?;
                 }
@@ -366,7 +351,7 @@ impl<'a> Entries<'a> {
     fn descend(&mut self, page: Page<'a>) -> Result<(), Error> {
         self.pages += 1;
         if self.pages > self.database.pages || self.path.len() >= DEPTH_MAX {
-            return damaged(page.at, "the pages form a circle");
+            return damaged(page.at, "the pages form a cycle");
         }
         if let Some(fresh) = &mut self.fresh {
             fresh.push(page);
@@ -377,7 +362,7 @@ impl<'a> Entries<'a> {
 
     fn pass(&mut self, key: &'a [u8], at: u64) -> Result<(), Error> {
         if self.previous.is_some_and(|previous| previous >= key) {
-            return damaged(at, "the keys of the page do not ascend");
+            return damaged(at, "keys are out of order");
         }
         self.previous = Some(key);
         Ok(())
@@ -390,7 +375,7 @@ enum Kind {
     Leaf,
 }
 
-/// A page of a tree with its overflow pages.
+/// A branch or leaf page, including its overflow pages.
 #[derive(Clone, Copy, Debug)]
 struct Page<'a> {
     at: u64,
@@ -413,7 +398,7 @@ impl<'a> Page<'a> {
             return damaged(at + 10, "the page has more elements than fit");
         }
         if kind == Kind::Branch && count == 0 {
-            return damaged(at + 10, "a branch without a child");
+            return damaged(at + 10, "branch page has no children");
         }
         Ok(Page { at, bytes, kind, count })
     }
@@ -465,7 +450,7 @@ impl<'a> Page<'a> {
 }
 
 /// Possible offsets of the second meta page.
-fn second_places() -> impl Iterator<Item = u64> {
+fn second_meta_offsets() -> impl Iterator<Item = u64> {
     (0..15).map(|step| PAGE_BYTES_MIN << step)
 }
 

@@ -1,12 +1,12 @@
-//! Reads and writes the buckets of a backup of etcd 3.4 to 3.7.
+//! Reads and writes the buckets of etcd 3.4 to 3.7 snapshots.
 //!
 //! ```text
 //! bucket           key                              value
-//! key              revision key                     mvccpb.KeyValue; that of a tombstone has only the key
+//! key              revision key                     mvccpb.KeyValue; a tombstone has only the key
 //! meta             scheduledCompactRev              revision key of the last compaction that was requested
 //!                  finishedCompactRev               revision key of the last compaction that was completed
 //!                  consistent_index, term           big-endian u64: the last applied log entry (term: since 3.5)
-//!                  confState                        JSON of the voters (since 3.5); a restore makes a new one
+//!                  confState                        JSON of the voters (since 3.5); replaced on restore
 //!                  storageVersion                   "3.6.0" (since 3.6)
 //! lease            id, big-endian                   leasepb.Lease
 //! alarm            etcdserverpb.AlarmMember         empty
@@ -14,7 +14,7 @@
 //!                  authRevision                     big-endian u64
 //! authUsers        name                             authpb.User
 //! authRoles        name                             authpb.Role
-//! members          id in hex                        JSON; a restore makes new ones
+//! members          id in hex                        JSON; replaced on restore
 //! members_removed  id in hex                        "removed"
 //! cluster          clusterVersion, downgrade        text (since 3.5)
 //!
@@ -25,8 +25,8 @@
 //!                      17     1  't'    tombstones only
 //! ```
 //!
-//! If a restore has increased the revision, there is an entry with an empty value at the new revision. It is not a
-//! version of a key, but it determines the revision of the store.
+//! A restore with a revision bump leaves an entry with an empty value at the new revision. It is
+//! not a key version, but it determines the store revision.
 
 mod keys;
 #[cfg(test)]
@@ -51,48 +51,40 @@ use crate::mvcc::{Position, TOMBSTONE, VersionRef};
 use crate::redo::{Auth, Changes, Control};
 use cored_proto::etcdserverpb::{AlarmMember, Member};
 
-/// The storage version of written backups. etcd 3.6 and 3.7 accept it; older releases do not read it.
+/// The storage version of written backups. etcd 3.6 and 3.7 accept it; older releases do not read
+/// it.
 const STORAGE_VERSION: &str = "3.6.0";
-/// etcd's limit for the time to live of a lease, in seconds.
+/// etcd's maximum lease TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
 
-/// Why a backup of etcd cannot be read.
+/// An error reading an etcd snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The bbolt file is damaged.
     #[error(transparent)]
     File(#[from] bbolt::Error),
-    /// The bbolt file is not etcd's.
     #[error("not a backup of etcd: no bucket {0:?}")]
     NoBucket(&'static str),
-    /// An entry is invalid.
-    #[error("bucket {bucket:?}, damaged at byte {at}: {why}")]
+    #[error("bucket {bucket:?}, corrupt at byte {at}: {why}")]
     Entry {
-        /// Its bucket.
         bucket: &'static str,
-        /// File offset of its key.
+        /// File offset of the entry's key.
         at: u64,
-        /// What is wrong with it.
         why: &'static str,
     },
 }
 
-/// An open backup of etcd. Everything but the keys has been read.
+/// An open etcd snapshot. Keys are read on demand.
 #[derive(Debug)]
 pub struct Snapshot<'a> {
     database: Database<'a>,
     keys: Bucket<'a>,
-    /// Everything but the keys.
     pub backup: Backup,
     /// The storage version, which exists since etcd 3.6.
     pub version: Option<String>,
 }
 
 impl<'a> Snapshot<'a> {
-    /// Reads everything but the keys. `bytes` is the file without its checksum.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Reads everything except the keys. `bytes` is the file without its trailing checksum.
     pub fn open(bytes: &'a [u8]) -> Result<Snapshot<'a>, Error> {
         let database = Database::open(bytes)?;
         let keys = database.bucket(b"key")?.ok_or(Error::NoBucket("key"))?;
@@ -102,7 +94,7 @@ impl<'a> Snapshot<'a> {
         for entry in meta.entries() {
             let entry = entry?;
             match entry.key {
-                // A requested compaction is valid even if it was not completed.
+                // A scheduled compaction applies even if it never finished.
                 b"scheduledCompactRev" | b"finishedCompactRev" => {
                     let (position, _) = position(entry.value)
                         .ok_or_else(|| wrong("meta", &entry, "not a revision"))?;
@@ -125,34 +117,25 @@ impl<'a> Snapshot<'a> {
         Ok(snapshot)
     }
 
-    /// All versions in the order of their revisions, including tombstones.
+    /// Iterates over all versions in revision order, including tombstones.
     #[must_use]
     pub fn versions(&self) -> Versions<'a> {
         Versions { entries: self.keys.entries(), previous: (Revision::ZERO, 0) }
     }
 
-    /// All versions sorted by key. Needs memory for the keys, and 24 bytes for each version.
-    ///
-    /// # Errors
-    /// The first damaged entry.
+    /// Sorts all versions by key. Needs memory for the keys, plus 24 bytes per version.
     pub fn by_key(&self) -> Result<ByKey<'a>, Error> {
         ByKey::new(self)
     }
 
-    /// Checks the whole file, every page and every key.
-    ///
-    /// # Errors
-    /// The first damage that is found.
+    /// Validates every page and every key version.
     pub fn check(&self) -> Result<(), Error> {
         self.database.check()?;
         self.versions().try_for_each(|version| version.map(drop))
     }
 
-    /// Hash and number of keys, as in `etcdutl snapshot status`: a checksum over the entries of all buckets, and the
-    /// number of keys that are not deleted. Needs memory for a pointer to each key.
-    ///
-    /// # Errors
-    /// The first damaged entry.
+    /// Computes the hash and key count that `etcdutl snapshot status` reports: a checksum over the
+    /// entries of all buckets, and the number of live keys. Needs memory for one pointer per key.
     pub fn digest(&self) -> Result<(u32, u64), Error> {
         let mut hash = 0;
         let mut live = HashSet::new();
@@ -164,7 +147,7 @@ impl<'a> Snapshot<'a> {
                 hash = crc32c::crc32c_append(hash, entry.key);
                 hash = crc32c::crc32c_append(hash, entry.value);
                 if bucket.key == b"key" {
-                    // etcdutl counts the empty entry of an increased revision as a key without a name.
+                    // etcdutl counts the placeholder entry of a revision bump as an empty key.
                     let key = version(&entry)?.map_or(&[][..], |version| version.key);
                     match key_position(&entry)? {
                         (_, true) => live.remove(key),
@@ -176,20 +159,14 @@ impl<'a> Snapshot<'a> {
         Ok((hash, live.len() as u64))
     }
 
-    /// The revision of the newest entry; 0 if there is none. The revision of the store is higher if a compaction has
-    /// removed later entries.
-    ///
-    /// # Errors
-    /// The entry is damaged.
+    /// The revision of the last entry, or 0 if there is none. The store revision is higher if a
+    /// compaction has removed later entries.
     pub fn newest(&self) -> Result<Revision, Error> {
         let newest = self.keys.last()?.as_ref().map(key_position).transpose()?;
         Ok(newest.map_or(Revision::ZERO, |(position, _)| position.0))
     }
 
-    /// The index of the last Raft entry that etcd has applied to the file; 0 if it has recorded none.
-    ///
-    /// # Errors
-    /// An entry is corrupt.
+    /// The index of the last Raft entry that etcd applied to the file, or 0 if none is recorded.
     pub fn consistent_index(&self) -> Result<u64, Error> {
         let index = |entry: &Entry<'_>| match entry.key {
             b"consistent_index" => <[u8; 8]>::try_from(entry.value)
@@ -201,23 +178,19 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The membership, including learners.
-    ///
-    /// # Errors
-    /// An entry is corrupt.
     pub fn members(&self) -> Result<Vec<Member>, Error> {
         each(&self.database, b"members", |entry| {
             parse_member(entry.value).ok_or_else(|| wrong("members", entry, "not a member"))
         })
     }
 
-    /// The bbolt file.
     #[must_use]
     pub fn database(&self) -> &Database<'a> {
         &self.database
     }
 }
 
-/// See [`Snapshot::versions`]. Ends after an error.
+/// An iterator over key versions in revision order. Stops after the first error.
 #[derive(Debug)]
 pub struct Versions<'a> {
     entries: Entries<'a>,
@@ -244,8 +217,8 @@ impl<'a> Versions<'a> {
         }
     }
 
-    /// Checks that the positions ascend. The order of the entries does not guarantee it: a put and a tombstone may
-    /// have the same position, because their keys differ.
+    /// Checks that positions strictly ascend. Entry order does not guarantee this: a put and a
+    /// tombstone at the same position have different revision keys.
     fn pass(
         &mut self,
         entry: &Entry<'_>,
@@ -254,7 +227,7 @@ impl<'a> Versions<'a> {
         if let Some(version) = &found {
             let previous = std::mem::replace(&mut self.previous, version.position());
             if previous >= self.previous {
-                return Err(wrong("key", entry, "a put and a delete at one place"));
+                return Err(wrong("key", entry, "a put and a delete have the same position"));
             }
         }
         Ok(found)
@@ -287,11 +260,11 @@ fn wrong(bucket: &'static str, entry: &Entry<'_>, why: &'static str) -> Error {
     Error::Entry { bucket, at: entry.at, why }
 }
 
-/// The position in a revision key, and whether it is a tombstone.
+/// Parses a revision key into its position and tombstone flag.
 fn position(key: &[u8]) -> Option<(Position, bool)> {
     let (main, rest) = key.split_first_chunk::<8>()?;
-    let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
-    let tombstone = match mark {
+    let (sub, suffix) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
+    let tombstone = match suffix {
         [] => false,
         [TOMBSTONE] => true,
         _ => return None,
@@ -308,14 +281,14 @@ fn key_position(entry: &Entry<'_>) -> Result<(Position, bool), Error> {
     }
 }
 
-/// The version of an entry; `None` for the empty entry of an increased revision.
+/// Decodes an entry. Returns `None` for the placeholder entry of a revision bump.
 fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
     let ((modified, sub), tombstone) = key_position(entry)?;
     if entry.value.is_empty() && !tombstone {
         return Ok(None);
     }
     let found = key_value::decode(entry.value)
-        .ok_or_else(|| wrong("key", entry, "the value is no mvccpb.KeyValue"))?;
+        .ok_or_else(|| wrong("key", entry, "the value is not an mvccpb.KeyValue"))?;
     let version = VersionRef { modified, sub, ..found };
     if version.key.is_empty() {
         return Err(wrong("key", entry, "a version without a key"));
@@ -324,15 +297,15 @@ fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
         return Ok(Some(self::tombstone(&version)));
     }
     if found.modified != modified {
-        return Err(wrong("key", entry, "key and value name two revisions"));
+        return Err(wrong("key", entry, "key and value disagree on the revision"));
     }
     if version.version < 1 || version.create < Revision::FIRST || version.create > modified {
-        return Err(wrong("key", entry, "the value's counts cannot be"));
+        return Err(wrong("key", entry, "invalid version or create revision"));
     }
     Ok(Some(version))
 }
 
-/// A tombstone as the store has it: only key and position.
+/// Normalizes a tombstone to the store's form, which keeps only the key and position.
 fn tombstone<'a>(version: &VersionRef<'a>) -> VersionRef<'a> {
     let (create, lease) = (Revision::ZERO, LeaseId::NONE);
     VersionRef { value: &[], create, version: 0, lease, ..*version }
@@ -358,8 +331,8 @@ fn leases(database: &Database<'_>) -> Result<lease::Table, Error> {
             named && record.ttl <= TTL_MAX
         });
         let LeaseRecord { id, ttl, remaining } =
-            record.ok_or_else(|| wrong("lease", entry, "not the lease that its key names"))?;
-        // As in etcd, the time to live is at least one second.
+            record.ok_or_else(|| wrong("lease", entry, "invalid lease record"))?;
+        // As in etcd, the TTL is at least one second.
         let ttl_s = ttl.max(1);
         leases.insert(LeaseId(id), Logged { ttl_s, left_s: remaining.clamp(0, ttl_s) });
         Ok(())
@@ -372,7 +345,7 @@ fn alarms(database: &Database<'_>) -> Result<Alarms, Error> {
     each(database, b"alarm", |entry| {
         let record =
             AlarmMember::decode(entry.key).map_err(|_| wrong("alarm", entry, "not an alarm"))?;
-        // etcd stores any number, and those mean nothing there.
+        // etcd stores arbitrary alarm types. Skip those that cored uses internally.
         if !crate::redo::is_internal_alarm(record.alarm) {
             alarms.set(record.alarm, record.member_id, true);
         }
@@ -399,7 +372,7 @@ fn auth(database: &Database<'_>) -> Result<Auth, Error> {
     Ok(auth)
 }
 
-/// The records of a bucket of users or roles.
+/// Decodes a bucket of users or roles.
 fn named<T: Message + Default>(
     database: &Database<'_>,
     bucket: &'static str,
@@ -410,7 +383,7 @@ fn named<T: Message + Default>(
     })
 }
 
-/// Reads all entries of a bucket. The bucket may be missing.
+/// Maps `read` over a bucket's entries. A missing bucket counts as empty.
 fn each<'a, T>(
     database: &Database<'a>,
     bucket: &[u8],

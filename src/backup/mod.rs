@@ -1,8 +1,9 @@
-//! The common form of backups of cored and of etcd: the state of a cluster at one revision, without its members.
+//! A format-independent view of cored and etcd backups: a cluster's state at one revision, without
+//! its membership.
 //!
-//! A [`Backup`] has everything but the keys, which may not fit in memory. They are read one after another, in the order
-//! of their revisions or of their keys. [`own`] reads backups of cored. [`etcd`] reads and writes the files of etcd, with
-//! the pages and trees of [`bbolt`]. [`key_value`] reads the message of a version.
+//! A [`Backup`] holds everything except the keys, which may not fit in memory and are streamed in
+//! revision or key order. [`own`] reads cored backups. [`etcd`] reads and writes etcd snapshots on
+//! top of [`bbolt`]. [`key_value`] decodes a single key version.
 
 pub mod bbolt;
 pub mod etcd;
@@ -14,20 +15,18 @@ use crate::keys::Revision;
 use crate::redo::{self, Control, Malformed, Reader, Record, Seen};
 use crate::release::Release;
 
-/// The content of a backup without its keys.
+/// The contents of a backup, except for the keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backup {
-    /// The revision of the store. The backup has all writes up to it.
+    /// The store revision. The backup contains all writes up to it.
     pub revision: Revision,
-    /// Leases, alarms, users, and the last compaction. The range map has its default, because each member has its own.
+    /// Leases, alarms, users and the last compaction. The range map is left at its default, because
+    /// it is local to each member.
     pub control: ControlState,
 }
 
 impl Backup {
-    /// Reads the control state of a checkpoint at `revision`.
-    ///
-    /// # Errors
-    /// [`Malformed`] if it cannot be decoded.
+    /// Decodes the control state of a checkpoint taken at `revision`.
     pub fn of_control(
         control: &[u8],
         revision: Revision,
@@ -42,7 +41,7 @@ impl Backup {
                 // These belong to the old cluster.
                 Control::Map { .. } | Control::Member(_) | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
-                // The checkpoint may have a later compaction, above its own revision.
+                // The control state may contain a compaction above the checkpoint's revision.
                 Control::Compact(at) => backup.control.change(&Control::Compact(at.min(revision))),
                 control => backup.control.change(&control),
             }
@@ -50,24 +49,24 @@ impl Backup {
         Ok(backup)
     }
 
-    /// The control state as redo records, for the checkpoint of a new member.
+    /// Encodes the control state as redo records, for a new member's checkpoint.
     #[must_use]
     pub fn records(&self) -> Vec<u8> {
         let stamp = self.revision;
         let mut out = Vec::new();
         for control in self.control.controls(stamp) {
             if !matches!(control, Control::Map { .. }) {
-                // A new cluster begins with the oldest version.
+                // A new cluster starts at the oldest cluster version.
                 redo::encode(&mut out, &Record::Control { stamp, control }, Release::OLDEST);
             }
         }
         out
     }
 
-    /// Increases the revision by `by`, and marks everything before it as compacted. Clients may have seen revisions
-    /// after the backup; so new revisions differ from those. 0 changes nothing.
+    /// Increases the revision by `by` and marks all earlier revisions as compacted, so that
+    /// revisions that clients saw after the backup are not reused. Does nothing if `by` is 0.
     ///
-    /// `None` if the revision would overflow.
+    /// Returns `None` if the revision would overflow.
     #[must_use]
     pub fn bumped(mut self, by: u64) -> Option<Backup> {
         if by > 0 {

@@ -1,5 +1,5 @@
-//! Reads backups of cored, which are the stream of a checkpoint as a member sends it. The format is described in
-//! [`checkpoint`] and [`mvcc`](crate::mvcc).
+//! Reads cored backups. A backup is a checkpoint in the stream format that members send to each
+//! other; see [`checkpoint`] and [`mvcc`](crate::mvcc).
 
 use std::collections::BTreeMap;
 
@@ -10,42 +10,37 @@ use crate::mvcc::base::{Base, BlockRef, Corrupt, Mapped};
 use crate::mvcc::{Digest, push_record};
 use crate::redo::Malformed;
 
-/// An open backup of cored. Everything but the keys has been read.
+/// An open cored backup. Keys are read on demand.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// Everything but the keys.
     pub backup: Backup,
     base: Base,
     bytes: u64,
 }
 
-/// Why a backup of cored cannot be read.
+/// An error reading a cored backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The beginning is damaged, or a later release wrote it.
+    /// The manifest is corrupt or was written by a later release.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// Leases, users and so on are damaged.
     #[error("control state: {0}")]
     Control(#[from] Malformed),
-    /// A block is damaged.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
-    /// The end is missing, or there is more.
+    /// The file is truncated or has trailing data.
     #[error("the file has {found} bytes, {expected} were written")]
     Length {
         /// The length without the checksum.
         found: u64,
-        /// The length that the beginning tells.
+        /// The length recorded in the header.
         expected: u64,
     },
 }
 
 impl Snapshot {
-    /// Reads everything but the keys. The first `len_bytes` of the file are the backup; a checksum may follow.
-    ///
-    /// # Errors
-    /// [`Error`]
+    /// Reads everything except the keys. The backup is the first `len_bytes` of the file; a
+    /// checksum may follow.
     pub fn open(file: Mapped, len_bytes: usize) -> Result<Snapshot, Error> {
         let decoded = checkpoint::Snapshot::decode(&file.bytes()[..len_bytes])?;
         let checkpoint::Snapshot { manifest, bytes } = decoded;
@@ -66,21 +61,18 @@ impl Snapshot {
         &self.base
     }
 
-    /// Bytes of the backup, without its checksum.
+    /// The size of the backup, excluding its checksum.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Reads and checks every block.
-    ///
-    /// # Errors
-    /// The first damaged block.
+    /// Validates every block.
     pub fn check(&self) -> Result<(), Corrupt> {
         (0..self.base.blocks().len()).try_for_each(|number| self.base.check_block(number))
     }
 
-    /// All blocks with their bytes. Each one is checked.
+    /// Iterates over the blocks and their bytes, validating each.
     pub fn blocks(&self) -> impl Iterator<Item = Result<(BlockRef, &[u8]), Corrupt>> {
         self.base.blocks().iter().enumerate().map(|(number, row)| {
             self.base.check_block(number)?;
@@ -88,13 +80,10 @@ impl Snapshot {
         })
     }
 
-    /// HashKV at the revision of the backup, as the member would have answered.
-    ///
-    /// # Errors
-    /// The first damaged block.
+    /// Computes the HashKV that the member would have returned at the backup's revision.
     pub fn hash_kv(&self) -> Result<u32, Corrupt> {
         let (revision, compacted) = (self.backup.revision, self.backup.control.compacted);
-        // An exception of etcd, see `Store::hash_records`.
+        // Matches a quirk of etcd; see `Store::hash_records`.
         let kept_at = if self.base.live() == 0 { compacted } else { revision };
         let mut digest = Digest::new();
         let mut record = Vec::new();

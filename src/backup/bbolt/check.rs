@@ -1,21 +1,18 @@
-//! Checks a whole bbolt file, every page of every bucket, like the command `bbolt check`.
+//! A consistency check of every page in a bbolt file, like `bbolt check`.
 
 use super::{Database, Error, FREE_LIST, NO_FREE_LIST, PAGE_HEADER_BYTES, Page, damaged};
 use super::{Root, u16_at, u32_at, u64_at};
 
 impl Database<'_> {
-    /// Reads the whole file. Checks that all keys ascend, that every page is used once, and that all other pages are
-    /// in the free list, if it is stored. Needs one bit of memory for each page.
-    ///
-    /// # Errors
-    /// The first damage that is found.
+    /// Checks that all keys ascend, that no page is used twice, and that all unused pages are in
+    /// the free list, if one is stored. Reads the whole file, and needs one bit of memory per page.
     pub fn check(&self) -> Result<(), Error> {
         let mut used = Pages::new(self.pages);
         used.take(0, 1)?;
         used.take(1, 1)?;
         let mut buckets = vec![self.root()];
         while let Some(bucket) = buckets.pop() {
-            // An inline page is no page of its own.
+            // An inline page is stored inside its parent's page.
             let inline = matches!(bucket.root, Root::Inline(..));
             let mut entries = bucket.entries();
             entries.fresh = (!inline).then(Vec::new);
@@ -36,7 +33,7 @@ impl Database<'_> {
 
     fn take_page(&self, page: &Page<'_>, used: &mut Pages) -> Result<(), Error> {
         used.take(page.at / self.page_bytes, page.bytes.len() as u64 / self.page_bytes)
-            .or(damaged(page.at, "two places of the trees share a page"))
+            .or(damaged(page.at, "page is referenced twice"))
     }
 
     fn check_free_list(&self, used: &mut Pages) -> Result<(), Error> {
@@ -44,16 +41,16 @@ impl Database<'_> {
             return Ok(());
         }
         if self.free_list < 2 || self.free_list >= self.pages {
-            return damaged(0, "the free list lies behind the end of the file");
+            return damaged(0, "the free list is out of range");
         }
         let at = self.free_list * self.page_bytes;
         let header = &self.bytes[at as usize..][..PAGE_HEADER_BYTES];
         let overflow = u64::from(u32_at(header, 12).unwrap_or(0));
         if u64_at(header, 0) != Some(self.free_list) || u16_at(header, 8) != Some(FREE_LIST) {
-            return damaged(at, "the free list is none");
+            return damaged(at, "invalid free list page");
         }
         if overflow >= self.pages - self.free_list {
-            return damaged(at + 12, "the page goes on behind the end of the file");
+            return damaged(at + 12, "page extends past the end of the file");
         }
         let len = (overflow + 1) * self.page_bytes;
         let ids = &self.bytes[at as usize + PAGE_HEADER_BYTES..(at + len) as usize];
@@ -76,14 +73,14 @@ impl Database<'_> {
     }
 }
 
-/// A set of pages, with one bit for each page of the file.
+/// A bitset of page IDs.
 struct Pages {
     bits: Vec<u64>,
     count: u64,
 }
 
 impl Pages {
-    /// `count` is limited by the size of the file.
+    /// `count` is bounded by the file size.
     fn new(count: u64) -> Pages {
         Pages { bits: vec![0; count.div_ceil(64) as usize], count }
     }
@@ -92,7 +89,7 @@ impl Pages {
         page < self.count && self.bits[(page / 64) as usize] & 1 << (page % 64) != 0
     }
 
-    /// Adds `len` pages. Fails if one is in the set already.
+    /// Inserts `len` pages starting at `first`. Fails if one is out of range or already present.
     fn take(&mut self, first: u64, len: u64) -> Result<(), Error> {
         for page in first..first.saturating_add(len) {
             if page >= self.count || self.has(page) {

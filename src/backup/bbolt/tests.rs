@@ -2,7 +2,7 @@ use std::io;
 
 use super::*;
 
-/// A backup of etcd 3.7.3, without its checksum.
+/// An etcd 3.7.3 snapshot, without its checksum.
 fn of_etcd() -> Vec<u8> {
     let mut bytes = include_bytes!("../fixtures/etcd-3.7.snap").to_vec();
     bytes.truncate(bytes.len() - 32);
@@ -22,7 +22,7 @@ fn read_all(bytes: &[u8]) -> Result<Vec<(Vec<u8>, usize)>, Error> {
     Ok(found)
 }
 
-/// The file with the buckets that `fill` adds.
+/// Builds a file containing the buckets that `fill` adds.
 pub(in crate::backup) fn file_of(fill: impl Fn(&mut Writer<'_>) -> io::Result<()>) -> Vec<u8> {
     let (layout, mut bytes) = (Layout::of(&fill).expect("valid entries"), Vec::new());
     layout.write(&mut bytes, &fill).expect("the same entries");
@@ -66,7 +66,7 @@ fn entry(n: u64, large: usize) -> (Vec<u8>, Vec<u8>) {
 #[test]
 fn reads_what_etcd_wrote() {
     let bytes = of_etcd();
-    let found = read_all(&bytes).expect("a sound file");
+    let found = read_all(&bytes).expect("a valid file");
     let names: Vec<&str> =
         found.iter().map(|(name, _)| std::str::from_utf8(name).expect("a name")).collect();
     let all = [
@@ -82,7 +82,7 @@ fn reads_what_etcd_wrote() {
         "meta",
     ];
     assert_eq!(names, all);
-    let count = |name| found.iter().find(|(n, _)| n == name).expect("there").1;
+    let count = |name| found.iter().find(|(n, _)| n == name).expect("bucket exists").1;
     assert_eq!((count(&b"authUsers"[..]), count(b"lease"), count(b"alarm")), (2, 2, 0));
 }
 
@@ -91,28 +91,28 @@ fn reads_what_it_wrote() {
     for (count, large) in [(0, 0), (1, 0), (1, 100_000), (300, 5000), (40_000, 60)] {
         let bytes = written(count, large);
         let database = Database::open(&bytes).expect("valid");
-        database.check().expect("sound");
+        database.check().expect("valid");
         assert_eq!(database.size_bytes(), bytes.len() as u64);
         for name in ["first", "second"] {
-            let bucket = database.bucket(name.as_bytes()).expect("sound").expect("there");
+            let bucket = database.bucket(name.as_bytes()).expect("valid").expect("bucket exists");
             let mut expected = 0;
             for found in bucket.entries() {
-                let found = found.expect("sound");
+                let found = found.expect("valid");
                 let (key, value) = entry(expected, large);
                 assert!(found.key == key && found.value == value, "{name} {expected}");
                 assert_eq!(&bytes[found.at as usize..][..key.len()], key);
                 expected += 1;
             }
             assert_eq!(expected, count);
-            let last = bucket.last().expect("sound").map(|entry| entry.key.to_vec());
+            let last = bucket.last().expect("valid").map(|entry| entry.key.to_vec());
             assert_eq!(last, count.checked_sub(1).map(|n| n.to_be_bytes().to_vec()));
         }
-        assert!(database.bucket(b"third").expect("sound").is_none());
+        assert!(database.bucket(b"third").expect("valid").is_none());
     }
 }
 
 #[test]
-fn refuses_keys_that_do_not_ascend() {
+fn rejects_unsorted_keys() {
     for key in [&b"b"[..], b"a", b""] {
         let layout = Layout::of(|file| {
             let mut tree = file.bucket("b");
@@ -124,7 +124,7 @@ fn refuses_keys_that_do_not_ascend() {
 }
 
 #[test]
-fn rejects_entries_other_than_those_that_were_measured() {
+fn rejects_entries_that_changed_after_measuring() {
     let layout = Layout::of(|_| Ok(())).expect("empty");
     let written = layout.write(&mut Vec::new(), |file| file.bucket("b").finish());
     assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::InvalidData));
@@ -147,33 +147,33 @@ fn every_branch_has_two_children() {
 }
 
 #[test]
-fn little_of_a_file_is_empty() {
+fn space_overhead_is_small() {
     for value_bytes in [300, 1400, 2100, 3000, 4100, 9000] {
         let (file_bytes, content_bytes) = (uniform(500, 17, value_bytes).len(), 500 * value_bytes);
         assert!(file_bytes < content_bytes * 13 / 10, "{file_bytes} with values of {value_bytes}");
     }
 }
 
-/// Only the meta pages have a checksum, so a changed value may be accepted. But no damage may cause a panic, an
-/// endless loop or a read outside of the file.
+/// Only the meta pages are checksummed, so a corrupt value may go undetected. But corruption must
+/// never cause a panic, an infinite loop or an out-of-bounds read.
 #[test]
-fn survives_every_damaged_byte() {
+fn corrupt_bytes_never_panic() {
     for bytes in [of_etcd(), written(300, 300)] {
-        let mut refused = 0;
+        let mut rejected = 0;
         for at in (0..bytes.len()).step_by(5) {
             let mut bytes = bytes.clone();
             bytes[at] ^= 1 << (at % 8);
-            refused += u32::from(read_all(&bytes).is_err());
+            rejected += u32::from(read_all(&bytes).is_err());
         }
-        assert!(refused > 20, "{refused}");
+        assert!(rejected > 20, "{rejected}");
     }
 }
 
 #[test]
-fn survives_every_length() {
+fn truncated_or_zeroed_files_never_panic() {
     let bytes = written(300, 300);
     for len in (0..bytes.len()).step_by(61) {
-        let error = read_all(&bytes[..len]).expect_err("it is cut");
+        let error = read_all(&bytes[..len]).expect_err("truncated");
         assert!(matches!(error, Error::Foreign | Error::Damaged { .. }));
     }
     for from in (0..bytes.len()).step_by(1024) {
@@ -199,10 +199,10 @@ fn one_meta_page_is_enough() {
 }
 
 #[test]
-fn pages_in_a_circle_are_damage() {
+fn detects_page_cycles_and_swapped_children() {
     let whole = written(40_000, 60);
     let database = Database::open(&whole).expect("valid");
-    let first = database.bucket(b"first").expect("sound").expect("there");
+    let first = database.bucket(b"first").expect("valid").expect("bucket exists");
     let Root::Page(root) = first.root else { panic!("a large bucket has pages of its own") };
     let at = (root * 4096) as usize;
     // The root's first child becomes the root itself.

@@ -1,9 +1,10 @@
-//! Writes a bbolt file as a stream, without seeking: the entries of each bucket in key order, and each branch page when
-//! it is full.
+//! A streaming bbolt writer that never seeks. Each bucket's entries are written in key order, and
+//! each branch page as soon as it is full.
 //!
-//! The file begins with its size and its root page, which depend on all entries. So the caller provides the entries
-//! twice: [`Layout::of`] measures them, and [`Layout::write`] writes them. Both need memory for one node of each level
-//! of the tree, and for the names of the buckets.
+//! The meta pages at the start of the file hold its size and root page, which depend on all
+//! entries. The caller therefore supplies the entries twice: [`Layout::of`] measures them and
+//! [`Layout::write`] writes them. Each pass keeps only one node per tree level and the bucket names
+//! in memory.
 
 use std::io::{self, Write};
 
@@ -14,13 +15,13 @@ use super::{
 
 /// The page size of written files. Readers accept any size; etcd uses this one on most machines.
 const PAGE_BYTES: usize = 4096;
-/// The page of the free list, which is empty.
+/// The page ID of the free list, which is always empty.
 const FREE_LIST_AT: u64 = 2;
 
 /// bbolt panics when it rebalances the only child of a branch.
 const CHILDREN_MIN: usize = 2;
 
-/// What the meta pages say about a file.
+/// The root page and page count, as recorded in the meta pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     root: u64,
@@ -28,10 +29,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Measures the file with the buckets that `fill` adds.
-    ///
-    /// # Errors
-    /// Those of `fill`.
+    /// Computes the layout of a file containing the buckets that `fill` adds.
     pub fn of(fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>) -> io::Result<Layout> {
         Writer::run(None, fill)
     }
@@ -42,10 +40,8 @@ impl Layout {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// Writes the file to `out`, and flushes it. `fill` must add the same entries as for [`Layout::of`].
-    ///
-    /// # Errors
-    /// Those of `fill` and `out`, and [`io::ErrorKind::InvalidData`] if the entries have another layout.
+    /// Writes the file to `out` and flushes it. `fill` must add the same entries as it did for
+    /// [`Layout::of`]; a different layout fails with [`io::ErrorKind::InvalidData`].
     pub fn write(
         self,
         out: &mut dyn Write,
@@ -65,16 +61,16 @@ impl Layout {
     }
 }
 
-/// Takes the buckets of a file.
+/// Adds buckets to a file.
 pub struct Writer<'o> {
-    /// `None` while the file is measured.
+    /// `None` during the measuring pass.
     out: Option<&'o mut dyn Write>,
     next: u64,
     buckets: Vec<(Vec<u8>, u64)>,
 }
 
 impl<'o> Writer<'o> {
-    /// Begins the bucket `name`. Buckets may be written in any order, each once.
+    /// Starts the bucket `name`. Buckets may be written in any order, each once.
     pub fn bucket(&mut self, name: &str) -> Tree<'_, 'o> {
         Tree { name: name.as_bytes().to_vec(), levels: Levels::default(), writer: self }
     }
@@ -101,7 +97,7 @@ impl<'o> Writer<'o> {
         Ok(Layout { root, pages: self.next })
     }
 
-    /// Writes a node as a page with its overflow pages. Returns the number of the page.
+    /// Writes a node as a page with its overflow pages. Returns the page ID.
     fn page(&mut self, kind: u16, node: &Node) -> io::Result<u64> {
         let id = self.next;
         let pages = node.page_bytes().div_ceil(PAGE_BYTES);
@@ -141,24 +137,19 @@ pub struct Tree<'w, 'o> {
 }
 
 impl Tree<'_, '_> {
-    /// Adds an entry.
-    ///
-    /// # Errors
-    /// [`io::ErrorKind::InvalidInput`] if the key is empty or not greater than the last one.
+    /// Appends an entry. Fails with [`io::ErrorKind::InvalidInput`] if the key is empty or not
+    /// greater than the previous one.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.levels.put(0, key, value, self.writer)
     }
 
-    /// Whether the file is only measured. Then only the length of a value matters.
+    /// Returns whether this is the measuring pass, in which only the length of a value matters.
     #[must_use]
     pub fn is_measured(&self) -> bool {
         self.writer.out.is_none()
     }
 
-    /// Ends the bucket.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Writes the bucket's remaining pages.
     pub fn finish(self) -> io::Result<()> {
         let root = self.levels.finish(self.writer)?;
         self.writer.buckets.push((self.name, root));
@@ -183,7 +174,7 @@ impl Levels {
         writer: &mut Writer<'_>,
     ) -> io::Result<()> {
         if key <= self.previous.as_slice() {
-            let why = "the keys of a bucket have to ascend";
+            let why = "bucket keys must be in ascending order";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         self.previous.clear();
@@ -207,7 +198,8 @@ impl Levels {
         }
         let branch = &mut self.branches[level];
         if branch.elements.len() > CHILDREN_MIN && !branch.has_room(first.len()) {
-            // The last child moves to the next branch, which may get only one more.
+            // Move the last child to the next branch, so that it has two even if only one more is
+            // added.
             let (moved_key, moved) = branch.pop_child();
             let (key, id) = branch.flush(BRANCH, writer)?;
             branch.push(0, moved, &moved_key, &[])?;
@@ -249,8 +241,9 @@ impl Node {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.content.len()
     }
 
-    /// Whether the node takes another entry: if it fits into the node's last page, or if more than an eighth of the
-    /// node would stay empty. Otherwise values of 2 KiB would double the file, which counts for etcd's quota.
+    /// Returns whether to add another entry to this node: either it fits in the node's last page,
+    /// or more than an eighth of the node would otherwise be wasted. Without the second rule, 2 KiB
+    /// values would double the file size, which counts toward etcd's quota.
     fn has_room(&self, bytes: usize) -> bool {
         let used_bytes = self.page_bytes();
         let free_bytes = used_bytes.next_multiple_of(PAGE_BYTES) - used_bytes;
@@ -265,9 +258,9 @@ impl Node {
 
     fn push(&mut self, flags: u32, child: u64, key: &[u8], value: &[u8]) -> io::Result<()> {
         let len = |bytes: &[u8]| {
-            // Offsets have 32 bits, so the limit is lower.
+            // Offsets within a page are 32 bits, so lengths must stay well below that.
             let len = u32::try_from(bytes.len()).ok().filter(|len| *len < 1 << 30);
-            len.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "an entry of a gigabyte"))
+            len.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "entry exceeds 1 GiB"))
         };
         let (key_bytes, value_bytes) = (len(key)?, len(value)?);
         self.elements.push(Element { flags, key_bytes, value_bytes, child });
@@ -276,7 +269,7 @@ impl Node {
         Ok(())
     }
 
-    /// Writes the page and empties the node. Returns the page's first key and number.
+    /// Writes the page and empties the node. Returns the page's first key and its ID.
     fn flush(&mut self, kind: u16, writer: &mut Writer<'_>) -> io::Result<(Vec<u8>, u64)> {
         let id = writer.page(kind, self)?;
         let first = self.elements.first().map_or(0, |element| element.key_bytes as usize);
@@ -294,7 +287,8 @@ fn put_header(page: &mut [u8], id: u64, kind: u16, count: u16, overflow: u32) {
     page[12..16].copy_from_slice(&overflow.to_le_bytes());
 }
 
-/// A meta page. As in bbolt, its number is also its transaction. Both meta pages have the same content otherwise.
+/// Encodes a meta page. As in bbolt, the page ID doubles as the transaction ID; otherwise both meta
+/// pages are identical.
 fn meta(id: u64, root: u64, pages: u64) -> [u8; PAGE_BYTES] {
     let mut page = [0; PAGE_BYTES];
     put_header(&mut page, id, META, 0, 0);

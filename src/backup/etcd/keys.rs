@@ -1,13 +1,13 @@
-//! Sorts the versions of a backup of etcd by key.
+//! Sorts the versions in an etcd snapshot by key.
 //!
-//! etcd stores versions in the order of revisions. To sort them, all keys are copied to one buffer, with a row for each
-//! version. Values stay in the file.
+//! etcd stores versions in revision order. To sort them, all keys are copied into one buffer, with
+//! one row per version. Values stay in the file.
 
 use super::{Error, Snapshot, position};
 use crate::backup::key_value;
 use crate::mvcc::{REVISION_KEY_BYTES, TOMBSTONE, VersionRef};
 
-/// See [`Snapshot::by_key`].
+/// A cursor over a snapshot's versions, grouped by key. See [`Snapshot::by_key`].
 #[derive(Debug)]
 pub struct ByKey<'a> {
     /// The whole file.
@@ -33,9 +33,9 @@ impl<'a> ByKey<'a> {
         let (mut keys, mut rows) = (Vec::new(), Vec::new());
         let mut versions = snapshot.versions();
         while let Some((entry, version)) = versions.next_entry().transpose()? {
-            // Each length has 32 bits, but their sum may exceed them.
+            // Each length fits in 32 bits, but their sum may not.
             let entry_bytes = u32::try_from(entry.key.len() + entry.value.len())
-                .map_err(|_| super::wrong("key", &entry, "an entry of four gigabytes"))?;
+                .map_err(|_| super::wrong("key", &entry, "entry exceeds 4 GiB"))?;
             let (key_at, entry_at) = (keys.len() as u64, entry.at);
             let key_bytes = version.key.len() as u32;
             rows.push(Row { key_at, entry_at, key_bytes, entry_bytes });
@@ -47,7 +47,7 @@ impl<'a> ByKey<'a> {
         Ok(ByKey { bytes: snapshot.database.bytes(), keys, rows, next: 0 })
     }
 
-    /// Returns the next key, and fills `versions` with all its versions, the oldest first.
+    /// Returns the next key, and fills `versions` with all its versions, oldest first.
     pub fn next_into(&mut self, versions: &mut Vec<VersionRef<'a>>) -> Option<&[u8]> {
         versions.clear();
         let first = *self.rows.get(self.next)?;
@@ -66,7 +66,8 @@ impl<'a> ByKey<'a> {
 
     fn version(&self, row: &Row) -> VersionRef<'a> {
         let entry = &self.bytes[row.entry_at as usize..][..row.entry_bytes as usize];
-        // The revision key of a tombstone has one more byte, with which no message begins.
+        // A tombstone's revision key has one extra byte, which cannot be the first byte of a
+        // `KeyValue`.
         let is_tombstone = entry.get(REVISION_KEY_BYTES) == Some(&TOMBSTONE);
         let (place, value) = entry.split_at(REVISION_KEY_BYTES + usize::from(is_tombstone));
         let ((modified, sub), _) = position(place).expect("the same bytes were read before");

@@ -11,10 +11,10 @@ fn copied(snapshot: &Snapshot<'_>) -> Vec<u8> {
 }
 
 fn versions<'a>(snapshot: &Snapshot<'a>) -> Vec<VersionRef<'a>> {
-    snapshot.versions().collect::<Result<_, _>>().expect("sound")
+    snapshot.versions().collect::<Result<_, _>>().expect("valid")
 }
 
-/// HashKV at the revision of the backup.
+/// Computes HashKV at the backup's revision.
 fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
     let newest: std::collections::BTreeMap<&[u8], Position> =
         versions.iter().map(|version| (version.key, version.position())).collect();
@@ -34,13 +34,13 @@ fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
 }
 
 #[test]
-fn an_alarm_of_etcd_never_becomes_an_internal_one() {
-    let mut snapshot = Snapshot::open(of_etcd()).expect("sound");
-    // The writer leaves internal alarms out, so the number is changed in the file.
+fn etcd_alarms_never_become_internal_alarms() {
+    let mut snapshot = Snapshot::open(of_etcd()).expect("valid");
+    // The writer omits internal alarms, so patch the alarm type in the file.
     let (other, internal) = (crate::redo::FOLLOWS + 1, crate::redo::FOLLOWS);
     snapshot.backup.control.alarms.set(other, 0, true);
     let mut file = copied(&snapshot);
-    let alarms = |file: &[u8]| Snapshot::open(file).expect("sound").backup.control.alarms;
+    let alarms = |file: &[u8]| Snapshot::open(file).expect("valid").backup.control.alarms;
     assert_eq!(alarms(&file).logged().count(), 1);
     let [other, internal] =
         [other, internal].map(|alarm| AlarmMember { member_id: 0, alarm }.encode_to_vec());
@@ -50,9 +50,9 @@ fn an_alarm_of_etcd_never_becomes_an_internal_one() {
 }
 
 #[test]
-fn reads_a_backup_of_etcd() {
-    let snapshot = Snapshot::open(of_etcd()).expect("sound");
-    snapshot.check().expect("sound");
+fn reads_an_etcd_snapshot() {
+    let snapshot = Snapshot::open(of_etcd()).expect("valid");
+    snapshot.check().expect("valid");
     let Backup { revision, control } = &snapshot.backup;
     let ControlState { compacted, leases, alarms, auth, .. } = control;
     assert_eq!((*revision, *compacted), (Revision(21), Revision(14)));
@@ -74,16 +74,16 @@ fn reads_a_backup_of_etcd() {
     assert!(newest("key-6").is_tombstone() && newest("empty").value.is_empty());
     assert_eq!(newest("large").value.len(), 9000);
     assert_eq!(Some(newest("bound").lease), leases.iter().nth(1).map(|(lease, _)| lease));
-    // The answer of the member that was backed up.
+    // The hash that the backed-up etcd member reported.
     assert_eq!(hash(&versions, *compacted), 1_266_446_069);
 }
 
 #[test]
 fn writes_what_it_read() {
-    let snapshot = Snapshot::open(of_etcd()).expect("sound");
+    let snapshot = Snapshot::open(of_etcd()).expect("valid");
     let bytes = copied(&snapshot);
-    let copy = Snapshot::open(&bytes).expect("sound");
-    copy.check().expect("sound");
+    let copy = Snapshot::open(&bytes).expect("valid");
+    copy.check().expect("valid");
     assert_eq!(copy.backup, snapshot.backup);
     assert_eq!(versions(&copy), versions(&snapshot));
     assert_eq!(copied(&copy), bytes);
@@ -91,10 +91,10 @@ fn writes_what_it_read() {
 
 #[test]
 fn sorts_by_key() {
-    let snapshot = Snapshot::open(of_etcd()).expect("sound");
+    let snapshot = Snapshot::open(of_etcd()).expect("valid");
     let mut sorted = versions(&snapshot);
     sorted.sort_by(|a, b| (a.key, a.position()).cmp(&(b.key, b.position())));
-    let mut by_key = snapshot.by_key().expect("sound");
+    let mut by_key = snapshot.by_key().expect("valid");
     let (mut found, mut of_one, mut previous) = (Vec::new(), Vec::new(), Vec::new());
     while let Some(key) = by_key.next_into(&mut of_one) {
         assert!(key > previous.as_slice());
@@ -106,22 +106,22 @@ fn sorts_by_key() {
 }
 
 #[test]
-fn an_empty_store() {
+fn round_trips_an_empty_store() {
     let bytes = file_of(|file| write(file, &Backup::default(), std::iter::empty()));
-    let snapshot = Snapshot::open(&bytes).expect("sound");
+    let snapshot = Snapshot::open(&bytes).expect("valid");
     assert_eq!(snapshot.backup, Backup { revision: Revision::FIRST, ..Backup::default() });
-    assert!(snapshot.by_key().expect("sound").next_into(&mut Vec::new()).is_none());
+    assert!(snapshot.by_key().expect("valid").next_into(&mut Vec::new()).is_none());
 }
 
 #[test]
-fn a_moved_revision_is_no_version() {
-    let snapshot = Snapshot::open(of_etcd()).expect("sound");
+fn a_revision_bump_is_not_a_key_version() {
+    let snapshot = Snapshot::open(of_etcd()).expect("valid");
     let bytes = file_of(|file| {
         for (name, extra) in [("key", Some(revision(1021, 0))), ("meta", None)] {
             let mut tree = file.bucket(name);
-            let bucket = snapshot.database.bucket(name.as_bytes()).expect("sound").expect("there");
+            let bucket = snapshot.database.bucket(name.as_bytes()).expect("valid").expect("exists");
             for entry in bucket.entries() {
-                let entry = entry.expect("sound");
+                let entry = entry.expect("valid");
                 tree.put(entry.key, entry.value).expect("ascending");
             }
             if let Some(key) = extra {
@@ -131,13 +131,13 @@ fn a_moved_revision_is_no_version() {
         }
         Ok(())
     });
-    let moved = Snapshot::open(&bytes).expect("sound");
-    assert_eq!(moved.backup.revision, Revision(1021));
-    assert_eq!(versions(&moved), versions(&snapshot));
+    let bumped = Snapshot::open(&bytes).expect("valid");
+    assert_eq!(bumped.backup.revision, Revision(1021));
+    assert_eq!(versions(&bumped), versions(&snapshot));
 }
 
 #[test]
-fn entries_that_make_no_sense() {
+fn rejects_malformed_entries() {
     let put = b"\x0a\x01a\x10\x02\x18\x02\x20\x01";
     let cases: [(&[u8], &[u8], &str); 9] = [
         (b"short", put, "not a revision"),
@@ -145,10 +145,14 @@ fn entries_that_make_no_sense() {
         (&revision(u64::MAX, 0), put, "not a revision"),
         (&revision(2, 1 << 32), put, "not a revision"),
         (&[&revision(2, 0)[..], b"x"].concat(), put, "not a revision"),
-        (&revision(2, 0), b"\x0a\x07a", "the value is no mvccpb.KeyValue"),
+        (&revision(2, 0), b"\x0a\x07a", "the value is not an mvccpb.KeyValue"),
         (&revision(2, 0), b"\x18\x02\x20\x01", "a version without a key"),
-        (&revision(3, 0), put, "key and value name two revisions"),
-        (&revision(2, 0), b"\x0a\x01a\x10\x03\x18\x02\x20\x01", "the value's counts cannot be"),
+        (&revision(3, 0), put, "key and value disagree on the revision"),
+        (
+            &revision(2, 0),
+            b"\x0a\x01a\x10\x03\x18\x02\x20\x01",
+            "invalid version or create revision",
+        ),
     ];
     for (key, value, expected) in cases {
         let bytes = file_of(|file| {
@@ -158,30 +162,30 @@ fn entries_that_make_no_sense() {
             tree.finish().expect("memory");
             file.bucket("meta").finish()
         });
-        let database = Database::open(&bytes).expect("sound");
-        let keys = database.bucket(b"key").expect("sound").expect("there");
+        let database = Database::open(&bytes).expect("valid");
+        let keys = database.bucket(b"key").expect("valid").expect("exists");
         let mut versions = Versions { entries: keys.entries(), previous: (Revision::ZERO, 0) };
         let why = match versions.next() {
             Some(Err(Error::Entry { bucket: "key", why, .. })) => why,
             other => panic!("{other:?}"),
         };
         assert_eq!(why, expected);
-        assert!(versions.next().is_none(), "an error is the end");
+        assert!(versions.next().is_none(), "iteration stops after an error");
     }
     let bytes = file_of(|_| Ok(()));
     assert_eq!(Snapshot::open(&bytes).map(drop), Err(Error::NoBucket("key")));
 }
 
 #[test]
-fn survives_every_damaged_byte() {
+fn corrupt_bytes_never_panic() {
     let whole = of_etcd();
     for at in (0..whole.len()).step_by(3) {
         let mut bytes = whole.to_vec();
         bytes[at] ^= 1 << (at % 8);
         if let Ok(snapshot) = Snapshot::open(&bytes) {
-            let sound = snapshot.check().is_ok();
+            let is_valid = snapshot.check().is_ok();
             let sorted = snapshot.by_key().is_ok();
-            assert!(sorted || !sound, "byte {at}");
+            assert!(sorted || !is_valid, "byte {at}");
         }
     }
 }

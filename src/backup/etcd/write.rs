@@ -11,10 +11,8 @@ use crate::keys::{LeaseId, Revision};
 use crate::lease::Logged;
 use crate::mvcc::{VersionRef, revision_key};
 
-/// Adds all buckets of etcd to `file`. `versions` must be in the order of their revisions.
-///
-/// # Errors
-/// Those of `versions` and `file`, and [`io::ErrorKind::InvalidInput`] if the versions are out of order.
+/// Writes all of etcd's buckets to `file`. Fails with [`io::ErrorKind::InvalidInput`] unless
+/// `versions` is in revision order.
 pub fn write<'v>(
     file: &mut Writer<'_>,
     backup: &Backup,
@@ -42,7 +40,8 @@ pub fn write<'v>(
     for (name, records) in [("authUsers", users), ("authRoles", roles)] {
         bucket(file, name, records.iter().map(|(name, record)| (&name[..], &record[..])))?;
     }
-    // Empty, because a restore makes new members, and the new cluster agrees on its version.
+    // Left empty: a restore creates a new membership, and the new cluster negotiates its own
+    // version.
     ["members", "members_removed", "cluster"].iter().try_for_each(|name| bucket(file, name, []))
 }
 
@@ -54,7 +53,7 @@ fn keys<'v>(
     for version in versions {
         let version = version?;
         if keys.is_measured() {
-            // Does not read the value, which may not be in memory.
+            // Avoid touching the value, which may not be in memory.
             value.resize(version.value_len(), 0);
         } else {
             value.clear();
