@@ -1,8 +1,9 @@
-//! At the first start of a member: makes its data directory from a snapshot of the source. Later, only the users and roles
-//! are copied again if they have changed.
+//! Seeds a standby member's data directory from a snapshot of the source on first startup.
+//! Afterwards only users and roles are copied again, when they change.
 //!
-//! The snapshot is a file without a name in the data directory, so nothing is left of it after a crash. If the source
-//! compacts the revisions after the snapshot meanwhile, the member could not follow it, and copies again.
+//! The snapshot is downloaded to an unnamed file in the data directory, so a crash leaves nothing
+//! behind. If the source compacts past the snapshot's revision in the meantime, replication could
+//! not resume from it, so the copy is retried.
 
 use std::io;
 use std::path::Path;
@@ -26,28 +27,25 @@ use crate::redo::{Control, FOLLOWS};
 use crate::storage::files;
 use crate::storage::restore::{Beginning, Blocks, restore};
 
-/// Fills the data directory `config.data_dir`, which must have no member's data. Blocks the thread.
-///
-/// # Errors
-/// [`Error`]
+/// Seeds `config.data_dir`, which must not contain member data. Blocks the thread.
 pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
     let runtime = runtime()?;
     let client = Client::new(settings);
     loop {
-        tracing::info!("copying the source; this member serves when it has all of it");
+        tracing::info!("copying the source; this member starts serving when the copy is complete");
         let (mapped, bytes) = snapshot(&runtime, &client, &config.data_dir)?;
         let is_readable = |Revision(revision)| runtime.block_on(is_readable(&client, revision));
-        let made = match checkpoint::Snapshot::is_one(mapped.bytes()) {
+        let result = match checkpoint::Snapshot::is_one(mapped.bytes()) {
             true => of_cored(config, &own::Snapshot::open(Arc::new(mapped), bytes)?, is_readable),
             false => of_etcd(config, &etcd::Snapshot::open(&mapped.bytes()[..bytes])?, is_readable),
         };
-        match made {
+        match result {
             Err(Error::Compacted) => {
-                tracing::warn!("the source has compacted later revisions meanwhile");
+                tracing::warn!("the source compacted past the snapshot; copying again");
             }
-            made => {
+            result => {
                 tracing::info!(bytes, "copied the source");
-                return made;
+                return result;
             }
         }
     }
@@ -67,7 +65,7 @@ fn runtime() -> io::Result<LocalRuntime> {
     runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
 }
 
-/// Reads a snapshot of the source. Returns it with its length without the checksum.
+/// Downloads and maps a snapshot of the source. Also returns its length, excluding the checksum.
 fn snapshot(
     runtime: &LocalRuntime,
     client: &Client,
@@ -121,7 +119,8 @@ fn of_cored(
     })
 }
 
-/// Makes the data directory. `fill` writes the keys. Then `is_readable` tells whether the source still has the revision.
+/// Creates the data directory. `fill` writes the keys; `is_readable` then checks that the source
+/// has not compacted the snapshot's revision.
 fn make(
     config: &Config,
     backup: &Backup,
@@ -129,12 +128,12 @@ fn make(
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, Error>,
 ) -> Result<(), Error> {
     let Backup { revision: at, mut control } = backup.clone();
-    // The source has renewed them since. They get their whole time to live when this cluster takes over.
+    // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
     let leases: Vec<_> = control.leases.iter().collect();
     for (lease, Logged { ttl_s, .. }) in leases {
         control.leases.insert(lease, Logged { ttl_s, left_s: 0 });
     }
-    // Those of the source are about its own members.
+    // The source's alarms refer to its own members.
     control.alarms = Default::default();
     control.change(&Control::Alarm { member: 0, alarm: FOLLOWS, on: true });
     let compacted = control.compacted;
@@ -147,7 +146,6 @@ fn make(
     Ok(())
 }
 
-/// The mapped file.
 struct Map(Mmap);
 
 impl Image for Map {

@@ -1,4 +1,4 @@
-//! Why this cluster cannot follow the source, or not take over from it.
+//! Replication and takeover errors.
 
 use std::io;
 
@@ -8,34 +8,32 @@ use crate::mvcc::base::Corrupt;
 use crate::node::Failure;
 use crate::request;
 
-/// See the module's documentation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The source does not answer, or refuses a call.
+    /// The source is unreachable or rejected a call.
     #[error("the source: {0}")]
     Source(#[from] client::Error),
-    /// The engine refuses a request.
+    /// The local engine rejected a request.
     #[error("this cluster: {0}")]
     Own(#[from] request::Error),
-    /// The copy of the source cannot be written or read.
     #[error("the copy of the source: {0}")]
     Io(#[from] io::Error),
-    /// The snapshot of the source is damaged, or none of etcd.
+    /// The source's snapshot is corrupt or not in etcd's format.
     #[error("the snapshot of the source: {0}")]
     Snapshot(#[from] etcd::Error),
-    /// The same for a source that is cored.
+    /// The snapshot of a cored source is corrupt.
     #[error("the snapshot of the source: {0}")]
     OwnSnapshot(#[from] own::Error),
-    /// The data directory cannot be made.
+    /// The data directory could not be created.
     #[error(transparent)]
     Node(#[from] Box<Failure>),
-    /// The source has removed revisions that this cluster does not have yet.
+    /// The source has compacted revisions that were not replicated yet.
     #[error(
         "the source has compacted revisions that are missing here. Stop all members of this cluster, remove their data \
          directories, and start them again"
     )]
     Compacted,
-    /// The revisions of the source are not those that were expected.
+    /// The source sent unexpected revisions.
     #[error("{0}")]
     Revisions(revisions::Error),
     /// Anything else.

@@ -1,5 +1,5 @@
-//! Watches the source, and writes its revisions here. Each member runs this; only the leader has something to do, because
-//! the engine refuses the imports of the others.
+//! The replicator: watches the source and imports its revisions. It runs on every member, but only
+//! the leader makes progress, because the engine rejects imports elsewhere.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -25,52 +25,53 @@ use crate::redo::{Change, Chunks, Write};
 use crate::request::{self, Import, Request};
 use crate::txn::Refusal;
 
-/// An import has about so many bytes, and at most so many revisions.
+/// Limits on one import batch. The byte limit is soft.
 const IMPORT_BYTES: usize = 1 << 20;
 const IMPORT_REVISIONS: usize = 1000;
 
-/// Time between two looks at the leases and the last compaction of the source, and until another attempt after an error.
+/// Interval for polling the source's leases and compaction, and for retrying after an error.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Time until a member asks again whether it leads.
-const LEADS_AGAIN: Duration = Duration::from_millis(100);
+/// Interval at which a non-leader checks whether it has become the leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An operator's command, with the place for the answer.
-pub(super) type Commanded = (Command, oneshot::Sender<Value>);
+/// An operator command and its reply channel.
+pub(super) type OperatorRequest = (Command, oneshot::Sender<Value>);
 
 pub(super) struct Follower {
     pub(super) source: Rc<Client>,
     asks: mpsc::Sender<Ask>,
-    /// The ID of this cluster. It marks the alarms that this cluster raises at the source.
+    /// This cluster's ID, which tags the alarms that it raises at the source.
     pub(super) mark: u64,
-    /// The epoch as of the last answer, and that in which this member has begun to follow. If another member has led since,
-    /// it may have let the source accept writes again, so this one must begin again.
+    /// The epoch in the engine's last reply, and the epoch in which this member started
+    /// replicating. If they differ, another leader may have unfenced the source, so this member
+    /// must start over.
     told_epoch: Epoch,
     pub(super) epoch: Epoch,
-    /// The newest revision that was imported.
+    /// The last imported revision.
     pub(super) revision: Revision,
-    /// The newest revision of the source that is known, and when it was told.
+    /// The source's latest known revision, and when changes were last received.
     pub(super) newest: Revision,
     pub(super) heard: Option<Instant>,
-    /// Whether this cluster still follows, and its users and roles.
+    /// Whether this cluster is still a standby, and its users and roles.
     follows: bool,
     pub(super) users: Arc<Store>,
-    /// Those of the source, while they are copied again.
+    /// The copy of the source's users and roles that is in progress, if any.
     pub(super) copying: Option<Copying>,
     /// For temporary files.
     pub(super) directory: PathBuf,
-    /// Whether the last import was sent.
+    /// Whether the final import has been sent.
     pub(super) is_ending: bool,
     pub(super) leases: BTreeSet<LeaseId>,
     pub(super) compacted: i64,
-    /// The last comparison of hashes: the revision, whether they were equal, and how long it took.
+    /// The last hash comparison: its revision, whether the hashes matched, and its duration.
     pub(super) compared: Option<(Revision, bool, Duration)>,
 }
 
-/// What comes next.
+/// The next event for the replication loop.
 enum Next {
     Revision(Result<Step, revisions::Error>),
-    Command(Option<Commanded>),
+    Command(Option<OperatorRequest>),
     Look,
 }
 
@@ -101,23 +102,23 @@ impl Follower {
         }
     }
 
-    /// Follows until this cluster has taken over.
-    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Commanded>) {
+    /// Replicates until this cluster has taken over.
+    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<OperatorRequest>) {
         let mut last = String::new();
         while self.follows {
             let Err(error) = self.follow(&mut commands).await else { continue };
             if !self.follows {
                 break;
             }
-            let (text, again) = match &error {
-                Error::Own(request::Error::NoLeader) => (String::new(), LEADS_AGAIN),
+            let (text, delay) = match &error {
+                Error::Own(request::Error::NoLeader) => (String::new(), LEADER_POLL_INTERVAL),
                 error => (error.to_string(), LOOK),
             };
             if text != last && !text.is_empty() {
-                tracing::warn!(error = text, "cannot follow the source now; trying again");
+                tracing::warn!(error = text, "cannot follow the source now; retrying");
             }
             last = text;
-            self.wait(&mut commands, &error, Instant::now() + again).await;
+            self.wait(&mut commands, &error, Instant::now() + delay).await;
         }
         tracing::info!("this cluster does not follow another one any more; --follow has no effect");
         while let Some((_, answer)) = commands.recv().await {
@@ -125,10 +126,11 @@ impl Follower {
         }
     }
 
-    /// Answers commands until then, while this member cannot follow.
+    /// Waits for the retry deadline or one operator command, after replication has failed with
+    /// `error`.
     async fn wait(
         &mut self,
-        commands: &mut mpsc::Receiver<Commanded>,
+        commands: &mut mpsc::Receiver<OperatorRequest>,
         error: &Error,
         until: Instant,
     ) {
@@ -147,8 +149,11 @@ impl Follower {
         let _ = answer.send(done.unwrap_or_else(|error| self.report(vec![error.to_string()])));
     }
 
-    /// Follows until an error, or until this cluster has taken over.
-    async fn follow(&mut self, commands: &mut mpsc::Receiver<Commanded>) -> Result<(), Error> {
+    /// Replicates until an error occurs or this cluster has taken over.
+    async fn follow(
+        &mut self,
+        commands: &mut mpsc::Receiver<OperatorRequest>,
+    ) -> Result<(), Error> {
         self.begin().await?;
         let last = Known::number(self.revision.0);
         let mut feed = Revisions::after(Rc::clone(&self.source), last);
@@ -167,11 +172,11 @@ impl Follower {
                 Next::Look => {
                     self.look().await?;
                     self.copy_users(false).await?;
-                    // An earlier leader may have raised it late, and have ended then.
+                    // A former leader's fence may have reached the source late.
                     self.unfence().await?;
                     look = Instant::now() + LOOK;
                 }
-                // The operator has gone.
+                // The operator has disconnected.
                 Next::Command(Some((_, answer))) if answer.is_closed() => {}
                 Next::Command(Some((command, answer))) => {
                     let done = self.carry_out(command, &mut feed, || answer.is_closed()).await;
@@ -179,7 +184,7 @@ impl Follower {
                         Ok(report) => report.clone(),
                         Err(error) => self.report(vec![error.to_string()]),
                     };
-                    // The operator may have gone.
+                    // The operator may have disconnected.
                     let _ = answer.send(report);
                     // After an error, an import may have been interrupted.
                     done?;
@@ -190,21 +195,22 @@ impl Follower {
         Ok(())
     }
 
-    /// Finds out whether this member leads a cluster that follows, and where it is.
+    /// Checks that this member leads a standby cluster, and loads its revision and leases.
     async fn begin(&mut self) -> Result<(), Error> {
         self.find().await?;
-        // Refused unless this member leads, and has no earlier import in progress.
+        // An empty import is rejected unless this member is the leader and no earlier import is in
+        // flight.
         self.write(Vec::new(), false).await?;
         let request::Reply::Leases(leases) = self.ask(Request::LeaseLeases).await?.reply else {
             unreachable!("a list of leases")
         };
         self.leases = leases.into_iter().collect();
         self.is_ending = false;
-        // A take-over that was interrupted has left it.
+        // An interrupted takeover may have left the source fenced.
         self.unfence().await
     }
 
-    /// Finds out where this cluster is.
+    /// Reads this cluster's current revision and epoch.
     pub(super) async fn find(&mut self) -> Result<(), Error> {
         self.revision = self.ask(Request::ReadIndex).await?.revision;
         self.epoch = self.told_epoch;
@@ -213,9 +219,9 @@ impl Follower {
 
     /// Sends a request to the engine.
     pub(super) async fn ask(&mut self, request: Request) -> Result<request::Answer, Error> {
-        let (told, answered) = oneshot::channel();
+        let (reply, answered) = oneshot::channel();
         let stopped = Error::Own(request::Error::Stopped);
-        if self.asks.send((request, told)).await.is_err() {
+        if self.asks.send((request, reply)).await.is_err() {
             return Err(stopped);
         }
         let Ok(Own { answer, follows, epoch, users }) = answered.await else {
@@ -225,7 +231,7 @@ impl Follower {
         Ok(answer?)
     }
 
-    /// Writes the next revisions here. With `is_last`, this cluster then serves by itself.
+    /// Imports the next revisions. If `is_last`, this cluster then leaves standby mode.
     pub(super) async fn write(
         &mut self,
         revisions: Vec<Chunks>,
@@ -247,7 +253,7 @@ impl Follower {
         }
     }
 
-    /// Imports a revision, and those that have arrived after it.
+    /// Imports `first` in one batch with any revisions that have already arrived after it.
     async fn import(&mut self, feed: &mut Revisions, first: Step) -> Result<(), Error> {
         let (mut revisions, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(step) = next.take() {
@@ -272,7 +278,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Imports everything up to a revision of the source.
+    /// Imports until this cluster has reached `revision`.
     pub(super) async fn reach(
         &mut self,
         feed: &mut Revisions,
@@ -286,7 +292,7 @@ impl Follower {
     }
 }
 
-/// The change of an event.
+/// Converts a watch event to a write.
 fn change(event: Event) -> Option<Write> {
     let is_delete = event.r#type == EventType::Delete as i32;
     let KeyValue { key, create_revision, version, value, lease, .. } = event.kv?;

@@ -1,4 +1,4 @@
-//! What the watch does not tell: leases, and the last compaction.
+//! Replicates the state that a watch does not report: leases and compactions.
 
 use std::collections::BTreeSet;
 
@@ -13,20 +13,21 @@ use crate::request::{self, Reply, Request};
 use crate::txn::Refusal;
 
 impl Follower {
-    /// Grants and ends leases, and compacts, as the source has done.
+    /// Mirrors the source's lease grants, revocations and compaction.
     pub(super) async fn look(&mut self) -> Result<(), Error> {
-        let there = self.source.call(&pb::LeaseLeasesRequest {}).await?;
-        let there: BTreeSet<LeaseId> = there.leases.iter().map(|it| LeaseId(it.id)).collect();
-        for lease in there.difference(&self.leases).copied().collect::<Vec<_>>() {
+        let at_source = self.source.call(&pb::LeaseLeasesRequest {}).await?;
+        let at_source: BTreeSet<LeaseId> =
+            at_source.leases.iter().map(|it| LeaseId(it.id)).collect();
+        for lease in at_source.difference(&self.leases).copied().collect::<Vec<_>>() {
             self.grant(lease).await?;
         }
-        for lease in self.leases.difference(&there).copied().collect::<Vec<_>>() {
+        for lease in self.leases.difference(&at_source).copied().collect::<Vec<_>>() {
             self.end(lease).await?;
         }
         self.compact().await
     }
 
-    /// Grants the leases of these keys, if they are new.
+    /// Grants any unknown leases that these revisions attach keys to.
     pub(super) async fn grant_new(&mut self, revisions: &[Chunks]) -> Result<(), Error> {
         for (_, change) in revisions.iter().flat_map(Chunks::writes) {
             let lease = change.lease();
@@ -37,7 +38,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Grants a lease with the time to live that it has at the source.
+    /// Grants a lease with the TTL it has at the source.
     async fn grant(&mut self, id: LeaseId) -> Result<(), Error> {
         let ttl_s = self.granted_s(id).await?;
         if ttl_s > 0 {
@@ -47,7 +48,7 @@ impl Follower {
         Ok(())
     }
 
-    /// The time to live of a lease of the source, as it was granted; 0 if it has ended.
+    /// Returns the lease's granted TTL at the source, or 0 if it no longer exists.
     async fn granted_s(&self, LeaseId(id): LeaseId) -> Result<i64, Error> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         match self.source.call(&request).await {
@@ -59,8 +60,8 @@ impl Follower {
         }
     }
 
-    /// Ends a lease, if it has ended at the source and its keys are deleted here. The keys of a lease are deleted by
-    /// revisions of the source, so its end must not take one.
+    /// Revokes a lease once it is gone at the source and has no keys left here. Its keys are
+    /// deleted by imported revisions, so the revocation must not consume a revision itself.
     async fn end(&mut self, id: LeaseId) -> Result<(), Error> {
         if self.granted_s(id).await? > 0 {
             return Ok(());
@@ -73,18 +74,18 @@ impl Follower {
         Ok(())
     }
 
-    /// Compacts up to the last compaction of the source.
+    /// Compacts up to the source's compaction revision.
     async fn compact(&mut self) -> Result<(), Error> {
         if is_readable(&self.source, self.compacted.max(1)).await? {
             return Ok(());
         }
-        // Later revisions may have arrived here, but were not imported yet.
+        // The source may have compacted revisions that are received but not yet imported.
         let revision = revisions::compacted(&self.source).await?.min(self.revision.0);
         if revision <= self.compacted {
-            // The source is too slow to tell it now.
+            // The source did not report its compaction in time.
             return Ok(());
         }
-        // After its start, this member does not know the last compaction.
+        // After a restart `self.compacted` is unknown, so the revision may already be compacted.
         match self.ask(Request::Compact { revision, physical: false }).await {
             Ok(_) | Err(Error::Own(request::Error::Refused(Refusal::Compacted))) => {}
             Err(error) => return Err(error),
@@ -94,7 +95,7 @@ impl Follower {
     }
 }
 
-/// Whether the source still has a revision.
+/// Returns whether `revision` is still uncompacted at the source.
 pub(super) async fn is_readable(source: &Client, revision: i64) -> Result<bool, Error> {
     let request =
         pb::RangeRequest { key: "\0".into(), revision, count_only: true, ..<_>::default() };

@@ -1,17 +1,19 @@
-//! Follows a running cluster, the *source*, and takes over from it.
+//! Runs this cluster as a standby that replicates from a live cluster, the *source*, and can take
+//! over from it.
 //!
 //! ```text
-//! copy       at the first start: the data directory begins with a snapshot of the source
-//! follow     the leader watches all keys of the source, and writes each revision with the same number. If users or roles
-//!            change there, it copies them again
-//! pass       each member passes the calls of clients on to the source
-//! take over  the source refuses writes ─▶ its last revision is here ─▶ the hashes are equal ─▶ this cluster serves
+//! copy       on first startup, seed the data directory from a snapshot of the source
+//! follow     the leader watches all source keys and imports each revision under the same number;
+//!            users and roles are copied again when they change
+//! pass       every member proxies client calls to the source
+//! take over  fence the source ─▶ import its last revision ─▶ compare hashes ─▶ serve
 //! ```
 //!
-//! All of this runs in one thread beside the cores, with the client of [`crate::client`]. The thread knows no engine: it
-//! sends ordinary requests to core 0 ([`serve`]), and the engine checks that each revision gets its number. The state
-//! "follows" is an alarm that clients do not see ([`FOLLOWS`](crate::redo::FOLLOWS)), so it is the same on all members,
-//! and survives restarts. An operator controls the thread by [`Source::command`].
+//! All of this runs on one dedicated thread, using [`crate::client`]. The thread has no access to
+//! the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
+//! revision gets the expected number. Standby mode is stored as an internal alarm
+//! ([`FOLLOWS`](crate::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
+//! control the thread through [`Source::command`].
 
 mod copy;
 mod error;
@@ -47,23 +49,22 @@ use crate::runtime as executor;
 use follower::Follower;
 use pass::{Body, MESSAGES_MAX, Passed};
 
-/// Commands that may wait.
+/// Capacity of the operator command queue.
 const COMMANDS_MAX: usize = 8;
 
-/// What an operator wants. The answer is JSON.
+/// An operator command. The response is JSON.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Command {
-    /// Tell how far this cluster is, and what would prevent taking over now.
+    /// Report replication progress and anything that would block a takeover.
     Status,
-    /// Check everything that taking over checks, and change nothing.
+    /// Run all takeover checks without changing anything.
     Check,
-    /// Take over.
     TakeOver,
-    /// Serve with what is here. The source is lost.
+    /// Take over with the data replicated so far, because the source is lost.
     WithoutSource,
 }
 
-/// The thread that follows, for the cores.
+/// The cores' handle to the standby thread.
 #[derive(Debug)]
 pub struct Source {
     calls: mpsc::UnboundedSender<Passed>,
@@ -71,10 +72,8 @@ pub struct Source {
 }
 
 impl Source {
-    /// Makes a unary call of a client at the source. With `is_read`, it changes nothing and may be made twice.
-    ///
-    /// # Errors
-    /// The status of the source, or one that lets the client try again.
+    /// Proxies a unary client call to the source. If `is_read`, the call has no side effects and
+    /// may be retried. Fails with the source's status or a retryable one.
     pub async fn ask(
         &self,
         method: &'static Method,
@@ -83,14 +82,14 @@ impl Source {
         is_read: bool,
     ) -> Result<Bytes, Status> {
         let (answer, answered) = oneshot::channel();
-        // If the thread has ended, there is no answer.
+        // If the thread has exited, the reply channel is dropped.
         let _ =
             self.calls.send(Passed::new(method, caller, Body::Only { request, is_read, answer }));
         answered.await.unwrap_or(Err(Status::STOPPED))
     }
 
-    /// Starts a streaming call of a client at the source. Returns the ends for its messages and for those of the source,
-    /// the last of which is the error, if there is one. The call is cancelled when the latter is dropped.
+    /// Proxies a streaming client call to the source. Returns a sender for requests and a receiver
+    /// for responses; an error, if any, is the last item. Dropping the receiver cancels the call.
     pub fn stream(
         &self,
         method: &'static Method,
@@ -98,12 +97,12 @@ impl Source {
     ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Result<Bytes, Status>>) {
         let (input, requests) = mpsc::channel(MESSAGES_MAX);
         let (responses, output) = mpsc::channel(MESSAGES_MAX);
-        // If the thread has ended, the call ends without an answer.
+        // If the thread has exited, the stream closes without a response.
         let _ = self.calls.send(Passed::new(method, caller, Body::Stream { requests, responses }));
         (input, output)
     }
 
-    /// Carries out a command of an operator. `None` if too many wait.
+    /// Executes an operator command. Returns `None` if the queue is full.
     pub async fn command(&self, command: Command) -> Option<Value> {
         let (answer, answered) = oneshot::channel();
         self.commands.try_send((command, answer)).ok()?;
@@ -111,7 +110,7 @@ impl Source {
     }
 }
 
-/// What this cluster knows and has, after a request.
+/// The engine's reply, with the local cluster's state at that time.
 #[derive(Debug)]
 struct Own {
     answer: Result<Answer, request::Error>,
@@ -121,20 +120,22 @@ struct Own {
     users: Arc<Store>,
 }
 
-/// A request of the thread to the engine.
+/// A request from the standby thread to the engine.
 type Ask = (Request, oneshot::Sender<Own>);
 
-/// The requests of the thread, for core 0.
+/// Core 0's end of the standby thread's request channel.
 #[derive(Debug)]
 pub struct Asks(mpsc::Receiver<Ask>);
 
-/// Starts the thread. `mark` is the ID of this cluster. In `directory`, it makes temporary files without a name.
-///
-/// # Errors
-/// The operating system refuses it.
-pub fn start(settings: Settings, mark: u64, directory: PathBuf) -> io::Result<(Arc<Source>, Asks)> {
+/// Spawns the standby thread. `cluster_id` is this cluster's ID. Unnamed temporary files are created in
+/// `directory`.
+pub fn start(
+    settings: Settings,
+    cluster_id: u64,
+    directory: PathBuf,
+) -> io::Result<(Arc<Source>, Asks)> {
     let (calls, passed) = mpsc::unbounded_channel();
-    let (commands, commanded) = mpsc::channel(COMMANDS_MAX);
+    let (commands, command_receiver) = mpsc::channel(COMMANDS_MAX);
     let (asks, asked) = mpsc::channel(1);
     let run = move || {
         let mut runtime = Builder::new_current_thread();
@@ -145,8 +146,8 @@ pub fn start(settings: Settings, mark: u64, directory: PathBuf) -> io::Result<(A
         };
         runtime.block_on(async move {
             let follower =
-                Follower::new(Rc::new(Client::new(settings.clone())), asks, mark, directory);
-            tokio::task::spawn_local(follower.run(commanded));
+                Follower::new(Rc::new(Client::new(settings.clone())), asks, cluster_id, directory);
+            tokio::task::spawn_local(follower.run(command_receiver));
             pass::run(settings, passed).await;
         });
     };
@@ -154,15 +155,15 @@ pub fn start(settings: Settings, mark: u64, directory: PathBuf) -> io::Result<(A
     Ok((Arc::new(Source { calls, commands }), Asks(asked)))
 }
 
-/// Passes the requests of the thread to the engine. Runs on core 0.
+/// Forwards the standby thread's requests to the engine. Runs on core 0.
 pub async fn serve(queue: Rc<RequestQueue>, Asks(mut asks): Asks) {
-    while let Some((request, told)) = asks.recv().await {
+    while let Some((request, reply)) = asks.recv().await {
         let queue = Rc::clone(&queue);
         executor::spawn(async move {
             let answer = queue.ask(Permit::MEMBER, request).await;
             let (follows, epoch, users) = (queue.follows(), queue.term(), queue.users());
-            // The thread may not wait any more.
-            let _ = told.send(Own { answer, follows, epoch, users });
+            // The thread may have stopped waiting.
+            let _ = reply.send(Own { answer, follows, epoch, users });
         });
     }
 }

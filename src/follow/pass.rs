@@ -1,8 +1,9 @@
-//! Passes calls of clients on to the source: encoded messages in both directions, with the token and the other metadata.
-//! It does not know what they mean.
+//! Proxies client calls to the source. Messages are forwarded in both directions without being
+//! decoded, along with the token and other metadata.
 //!
-//! A proxied call has only the permissions of its client's token. The source would run a call without a token as the user
-//! that `--follow-cert` names, so such a call is marked as [`Anonymous`].
+//! A proxied call has only the permissions of its client's token. The source would run a call
+//! without a token as the user that `--follow-cert` names, so such a call is marked as
+//! [`Anonymous`].
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,22 +22,23 @@ use crate::api::status::{Code, Status};
 use crate::client::{Call as _, Client, Error, Settings, Stream, UNAVAILABLE};
 use crate::sizes::MESSAGE_BYTES_MAX;
 
-/// Messages of a streaming call that wait, in each direction.
+/// Messages buffered per direction of a streaming call.
 pub(super) const MESSAGES_MAX: usize = 16;
 
-/// A response to a write cannot be requested again, so it cannot wait for memory. Up to this size it needs none.
-const WRITTEN_BYTES: usize = 16 << 20;
+/// A write cannot be retried, so its response cannot wait for memory. Up to this size it needs no
+/// reservation.
+const WRITE_RESPONSE_BYTES: usize = 16 << 20;
 
-/// Answers up to this length need no other memory than that which the caller has reserved.
+/// Responses up to this size are covered by the caller's own memory reservation.
 const SHORT_BYTES: usize = 1 << 20;
 
-/// The memory that all longer answers share. One answer can have all of it; the others wait. An even larger one takes
-/// all of it.
-const LONG_BYTES: usize = 256 << 20;
+/// Memory budget shared by all larger responses. A single response may take all of it while the
+/// others wait, even if it exceeds the budget.
+const LARGE_RESPONSE_BUDGET_BYTES: usize = 256 << 20;
 
-/// A stream ends when its client has taken no message for this time, although some wait. Unread messages use up what the
-/// source may send to others on the same connection.
-const UNREAD_MAX: Duration = Duration::from_secs(10);
+/// A stream is closed if its client leaves pending messages unread for this long. Unread messages
+/// consume the flow-control window of the shared connection to the source.
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A token that no server accepts.
 const INVALID_TOKEN: &str = "anonymous";
@@ -55,14 +57,16 @@ const CERTIFICATE_USER: Status = Status::fixed(
 enum Anonymous {
     /// None are needed, because this member presents no certificate.
     Unmarked,
-    /// [`INVALID_TOKEN`]. A token has precedence over the certificate, and is ignored while authentication is disabled.
+    /// [`INVALID_TOKEN`]. A token has precedence over the certificate, and is ignored while
+    /// authentication is disabled.
     InvalidToken,
-    /// The header of etcd's JSON gateway (CVE-2018-16886), for releases of etcd 3.4 and 3.5 that reject an invalid token even
-    /// while authentication is disabled. Not for others: cored 0.2 ignores it, and etcd logs a warning for each such call.
+    /// The header of etcd's JSON gateway (CVE-2018-16886), for releases of etcd 3.4 and 3.5 that
+    /// reject an invalid token even while authentication is disabled. Not for others: cored 0.2
+    /// ignores it, and etcd logs a warning for each such call.
     GatewayHeader,
 }
 
-/// A call of a client.
+/// A client call to be proxied.
 #[derive(Debug)]
 pub(super) struct Passed {
     path: String,
@@ -75,7 +79,7 @@ pub(super) struct Passed {
 
 #[derive(Debug)]
 pub(super) enum Body {
-    /// A unary call. If it changes nothing, it can be made again.
+    /// A unary call. It may be retried if `is_read`.
     Only {
         request: Bytes,
         is_read: bool,
@@ -89,7 +93,7 @@ pub(super) enum Body {
 
 impl Passed {
     pub(super) fn new(method: &Method, caller: &Caller, body: Body) -> Passed {
-        // The source would reset the stream, which looks as if it were unavailable.
+        // A malformed header would make the source reset the stream, which looks like an outage.
         let is_malformed = |value: &str| {
             !(1..=TOKEN_BYTES_MAX).contains(&value.len())
                 || !value.bytes().all(|byte| byte.is_ascii_graphic())
@@ -134,7 +138,7 @@ impl Passed {
                     None
                 };
                 if let Some(answered) = or(gone, async { Some(work.await) }).await {
-                    // The client may have gone.
+                    // The client may have disconnected.
                     let _ = answer.send(answered.map_err(status));
                 }
             }
@@ -175,16 +179,17 @@ fn requires_user(message: &str) -> bool {
 /// The state that all proxied calls share.
 struct Proxy {
     short: Client,
-    /// Calls whose clients may read slowly have a connection of their own, so that they delay nothing else.
+    /// Streams whose clients may read slowly use a separate connection, so they cannot delay other
+    /// calls.
     streams: Client,
-    /// See [`LONG_BYTES`].
+    /// See [`LARGE_RESPONSE_BUDGET_BYTES`].
     long: Arc<Semaphore>,
     /// `None` until the source has been probed.
     anonymous: Cell<Option<Anonymous>>,
 }
 
 impl Proxy {
-    /// How to mark an anonymous call. The first use probes the source with an invalid token.
+    /// Returns how to tag an anonymous call. The first use probes the source with an invalid token.
     async fn anonymous(&self) -> Result<Anonymous, Error> {
         if let Some(known) = self.anonymous.get() {
             return Ok(known);
@@ -210,8 +215,8 @@ impl Proxy {
     }
 }
 
-/// Makes a unary call. Its length is known when an answer begins to arrive. If it is long, the call is made again as soon
-/// as there is memory for it.
+/// Makes a unary call. The response size is known from its first bytes. A read with a large
+/// response is cancelled and retried once memory has been reserved for it.
 async fn only(
     source: &Client,
     path: &str,
@@ -220,8 +225,9 @@ async fn only(
     is_read: bool,
     long: &Arc<Semaphore>,
 ) -> Result<Bytes, Error> {
-    let permits = |bytes: usize| bytes.min(LONG_BYTES) as u32;
-    let (mut bytes_max, mut memory) = (if is_read { SHORT_BYTES } else { WRITTEN_BYTES }, None);
+    let permits = |bytes: usize| bytes.min(LARGE_RESPONSE_BUDGET_BYTES) as u32;
+    let (mut bytes_max, mut memory) =
+        (if is_read { SHORT_BYTES } else { WRITE_RESPONSE_BYTES }, None);
     loop {
         let mut stream = source.open_with(path, metadata).await?;
         let mut answer = stream.only_encoded(request, bytes_max).await;
@@ -235,10 +241,10 @@ async fn only(
         match answer {
             Err(Error::TooLong { len, .. }) if is_read && len <= MESSAGE_BYTES_MAX => {
                 drop(memory.take());
-                // Until then it may grow.
+                // The response may grow before the retry.
                 bytes_max = len + len / 8;
                 let reserved = Arc::clone(long).acquire_many_owned(permits(bytes_max)).await;
-                memory = Some(reserved.expect("it is never closed"));
+                memory = Some(reserved.expect("the semaphore is never closed"));
             }
             Err(error) => {
                 source.note_failure(&stream, &error);
@@ -249,7 +255,7 @@ async fn only(
     }
 }
 
-/// An answer, with its memory until the client has received it.
+/// A response that holds its memory reservation until the client has received it.
 struct Answer {
     message: Bytes,
     _memory: Option<OwnedSemaphorePermit>,
@@ -261,7 +267,7 @@ impl AsRef<[u8]> for Answer {
     }
 }
 
-/// Passes messages until the source has ended the call.
+/// Forwards messages in both directions until the source finishes the call.
 async fn exchange(
     source: &Client,
     stream: &mut Stream,
@@ -272,10 +278,10 @@ async fn exchange(
         Request(Option<Bytes>),
         Response(Option<Bytes>),
     }
-    let mut asks = true;
+    let mut is_sending = true;
     loop {
         let request = async {
-            match asks {
+            match is_sending {
                 true => Ok(Next::Request(requests.recv().await)),
                 false => std::future::pending().await,
             }
@@ -286,12 +292,12 @@ async fn exchange(
             Next::Request(Some(message)) => stream.send_encoded(&message, false),
             Next::Request(None) => {
                 stream.end();
-                asks = false;
+                is_sending = false;
             }
             Next::Response(None) => return Ok(()),
             Next::Response(Some(message)) => {
-                // The client may have gone.
-                if timeout(UNREAD_MAX, responses.send(Ok(message))).await.is_err() {
+                // The client may have disconnected.
+                if timeout(UNREAD_TIMEOUT, responses.send(Ok(message))).await.is_err() {
                     let message = "the client does not read its messages".to_owned();
                     return Err(Error::Status { code: UNAVAILABLE, message });
                 }
@@ -300,7 +306,7 @@ async fn exchange(
     }
 }
 
-/// The status of the source, or one that lets the client try again.
+/// Passes the source's status through, and maps other errors to the retryable `UNAVAILABLE`.
 fn status(error: Error) -> Status {
     match error {
         Error::Status { code, message } => {
@@ -317,7 +323,7 @@ pub(super) async fn run(settings: Settings, mut calls: mpsc::UnboundedReceiver<P
     let proxy = Rc::new(Proxy {
         short: Client::new(settings.clone()),
         streams: Client::new(settings),
-        long: Arc::new(Semaphore::new(LONG_BYTES)),
+        long: Arc::new(Semaphore::new(LARGE_RESPONSE_BUDGET_BYTES)),
         anonymous: Cell::new((!has_certificate).then_some(Anonymous::Unmarked)),
     });
     while let Some(call) = calls.recv().await {

@@ -1,17 +1,18 @@
-//! Takes over from the source, or checks whether that would work.
+//! Takes over from the source, or checks whether a takeover would succeed.
 //!
 //! ```text
-//! check    the source answers, has no alarm, has the same users (or they are copied again), and the same hash at the same
-//!          revision
-//! fence    an alarm CORRUPT at the source: it refuses all writes, and goes on with reads, watches and keepalives
-//! reach    import the last revision of the source
-//! serve    the last import: from now on the leader here accepts writes
+//! check    the source is reachable, has no alarms, has the same users (else they are copied again),
+//!          and has the same hash at the same revision
+//! fence    raise CORRUPT at the source: it rejects writes but serves reads, watches and keepalives
+//! reach    import the source's last revision
+//! serve    send the final import, after which this cluster accepts writes
 //! ```
 //!
-//! The alarm goes through the log of the source, so it falls at one point between two writes. Leases do not end
-//! meanwhile. It belongs to a member of the source that does not exist. The upper half of its ID is that of this cluster's
-//! ID: so each leader of this cluster recognizes the alarm, and ends it if this cluster still follows. The lower half is
-//! another one for each attempt: a request to end the alarm of one attempt can arrive late, and must not end that of the next.
+//! The alarm goes through the source's log, so it is ordered with its writes, and leases do not
+//! expire while it is active. It is raised for a nonexistent member ID. The upper half of that ID
+//! comes from this cluster's ID, so any leader of this cluster can recognize the alarm and clear it
+//! if the cluster is still a standby. The lower half is random per attempt, so a delayed request to
+//! clear one attempt's alarm cannot clear the next one's.
 
 use std::time::Duration;
 
@@ -27,19 +28,20 @@ use crate::client::revisions::{self, Revisions};
 use crate::keys::Revision;
 use crate::request::{Reply, Request};
 
-/// The source refuses writes at most for this time. Then the alarm ends, and it serves as before.
+/// Maximum time that the source stays fenced. After that the alarm is cleared and the source
+/// accepts writes again.
 const FENCE_MAX: Duration = Duration::from_secs(10);
 
-/// If the hashes can be compared within this time, they are compared again while the source refuses writes.
-const QUICK: Duration = Duration::from_millis(200);
+/// If the hash comparison took at most this long, it is repeated while the source is fenced.
+const QUICK_COMPARISON: Duration = Duration::from_millis(200);
 
-/// The source is lost if it does not answer within this time.
+/// The source is considered lost if it does not respond within this time.
 const SILENT: Duration = Duration::from_secs(2);
 
-const SOURCE_ANSWERS: &str = "the source answers: take over without --without-source";
+const SOURCE_IS_REACHABLE: &str = "the source is reachable: take over without --without-source";
 
-/// Before the source refuses writes, this cluster has at most so many revisions less.
-const BEHIND_MAX: i64 = 1000;
+/// Maximum replication lag, in revisions, at which the source may be fenced.
+const LAG_MAX: i64 = 1000;
 
 impl Follower {
     pub(super) async fn carry_out(
@@ -59,11 +61,11 @@ impl Follower {
                 Ok(self.report(reasons))
             }
             Command::TakeOver => self.take_over(feed, is_abandoned).await,
-            Command::WithoutSource => Ok(self.report(vec![SOURCE_ANSWERS.to_owned()])),
+            Command::WithoutSource => Ok(self.report(vec![SOURCE_IS_REACHABLE.to_owned()])),
         }
     }
 
-    /// The state as an operator sees it, with the reasons why this cluster cannot take over now.
+    /// Builds the operator's status report. `reasons` lists what blocks a takeover.
     pub(super) fn report(&self, reasons: Vec<String>) -> Value {
         let compared = self.compared.map(|(Revision(revision), is_equal, took)| {
             json!({ "revision": revision, "equal": is_equal, "took_ms": took.as_millis() as u64 })
@@ -81,12 +83,12 @@ impl Follower {
         })
     }
 
-    /// The newest revision of the source, confirmed by its members.
+    /// Reads the source's latest revision, linearizably.
     async fn source_revision(&self) -> Result<Revision, Error> {
         Ok(Revision(revisions::newest(&self.source).await?.revision))
     }
 
-    /// What prevents taking over, as far as it is found quickly.
+    /// Runs the cheap takeover checks and returns what blocks a takeover.
     async fn refusals(&mut self) -> Result<Vec<String>, Error> {
         let mut reasons = Vec::new();
         for alarm in self.alarms().await? {
@@ -101,7 +103,8 @@ impl Follower {
         Ok(reasons)
     }
 
-    /// What prevents taking over. Catches up with the source and compares the hashes.
+    /// Runs all takeover checks, including catching up and comparing hashes, and returns what
+    /// blocks a takeover.
     async fn check(&mut self, feed: &mut Revisions) -> Result<Vec<String>, Error> {
         self.copy_users(true).await?;
         let mut reasons = self.refusals().await?;
@@ -125,7 +128,7 @@ impl Follower {
         }
         let own = self.ask(Request::HashKv { revision: revision.0 }).await?.reply;
         let Reply::Hash { hash, compact_revision, .. } = own else { unreachable!("a hash") };
-        // At the revision of its last compaction, etcd returns the hash from before the compaction.
+        // At its compaction revision, etcd returns the hash from before the compaction.
         let is_equal = theirs.hash == hash || theirs.compact_revision == revision.0;
         self.compared = Some((revision, is_equal, began.elapsed()));
         if !is_equal {
@@ -149,24 +152,24 @@ impl Follower {
         if !reasons.is_empty() {
             return Ok(self.report(reasons));
         }
-        // The comparison took time.
+        // The source has advanced during the comparison.
         loop {
             let newest = self.source_revision().await?;
-            if newest.0 <= self.revision.0 + BEHIND_MAX {
+            if newest.0 <= self.revision.0 + LAG_MAX {
                 break;
             }
             self.reach(feed, newest).await?;
         }
         if is_abandoned() {
-            return Err(Error::Refused("the operator has not waited for the answer".into()));
+            return Err(Error::Refused("the operator disconnected before the takeover".into()));
         }
         let began = Instant::now();
         let served = timeout_at(began + FENCE_MAX, self.finish(feed)).await;
         let served = served.unwrap_or_else(|_| {
-            Err(Error::Refused("this cluster did not reach the source within 10 s".into()))
+            Err(Error::Refused("this cluster did not catch up with the source within 10 s".into()))
         });
         if let Err(error) = served {
-            // After the last import was sent, it is unknown whether this cluster serves. `begin` finds out.
+            // Once the final import has been sent, its outcome is unknown. `begin` resolves it.
             if !self.is_ending {
                 self.unfence().await?;
             }
@@ -185,7 +188,7 @@ impl Follower {
         Ok(report)
     }
 
-    /// Makes the source refuse writes, imports its last revision, and lets this cluster serve.
+    /// Fences the source, imports its last revision, and leaves standby mode.
     async fn finish(&mut self, feed: &mut Revisions) -> Result<(), Error> {
         let attempt = getrandom::u32().expect("the operating system has random numbers");
         let fence = self.mark >> 32 << 32 | u64::from(attempt);
@@ -193,30 +196,30 @@ impl Follower {
         let mut last = self.source_revision().await?;
         while last > self.revision {
             self.reach(feed, last).await?;
-            // A lease that was ending already can still have deleted its keys.
+            // A lease revocation that was already in progress may still have deleted keys.
             last = self.source_revision().await?;
         }
         self.look().await?;
-        let is_quick = self.compared.is_some_and(|(_, _, took)| took <= QUICK);
+        let is_quick = self.compared.is_some_and(|(_, _, took)| took <= QUICK_COMPARISON);
         if is_quick && !self.compare().await? {
             return Err(Error::Refused(format!("the hashes differ at revision {}", last.0)));
         }
         if self.has_same_users().await? == Some(false) {
-            let text = "users or roles of the source have changed at this moment; try again";
+            let text = "users or roles of the source changed during the takeover; try again";
             return Err(Error::Refused(text.to_owned()));
         }
         self.is_ending = true;
         self.write(Vec::new(), true).await
     }
 
-    /// Ends the alarms that this cluster has raised at the source.
+    /// Clears any fence that this cluster has raised at the source.
     pub(super) async fn unfence(&mut self) -> Result<(), Error> {
         let mut fences = self.alarms().await?;
         fences.retain(|alarm| alarm.member_id >> 32 == self.mark >> 32);
         if fences.is_empty() {
             return Ok(());
         }
-        // Refused if another member leads meanwhile, which may have raised them.
+        // Rejected if another member has become the leader, in which case the fence may be its own.
         self.write(Vec::new(), false).await?;
         for alarm in fences {
             self.change_fence(AlarmAction::Deactivate, alarm.member_id).await?;
@@ -225,7 +228,6 @@ impl Follower {
         Ok(())
     }
 
-    /// The alarms of the source.
     async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Error> {
         Ok(self.source.call(&pb::AlarmRequest::default()).await?.alarms)
     }
@@ -237,12 +239,12 @@ impl Follower {
         Ok(())
     }
 
-    /// Serves with what is here, unless the source answers.
+    /// Takes over with the data replicated so far, unless the source is reachable.
     pub(super) async fn serve_without(&mut self) -> Result<Value, Error> {
-        let asked = timeout_at(Instant::now() + SILENT, revisions::newest(&self.source)).await;
-        // A source that has no majority is lost, too.
-        if asked.is_ok_and(|answer| answer.map_or_else(|error| error.is_refusal(), |_| true)) {
-            return Ok(self.report(vec![SOURCE_ANSWERS.to_owned()]));
+        let response = timeout_at(Instant::now() + SILENT, revisions::newest(&self.source)).await;
+        // A source without a quorum also counts as lost.
+        if response.is_ok_and(|answer| answer.map_or_else(|error| error.is_refusal(), |_| true)) {
+            return Ok(self.report(vec![SOURCE_IS_REACHABLE.to_owned()]));
         }
         self.find().await?;
         self.write(Vec::new(), true).await?;

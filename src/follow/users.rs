@@ -1,5 +1,5 @@
-//! Copies users and roles again after they have changed at the source. Password hashes are only in a snapshot, so this
-//! reads a whole one. It has a thread of its own, because files are written.
+//! Copies users and roles again after they change at the source. Password hashes are only available
+//! in a snapshot, so this downloads a full one, on a separate thread because the file I/O blocks.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,32 +16,32 @@ use crate::auth::Store;
 use crate::client::{self, Settings};
 use crate::request::Import;
 
-/// gRPC's code of a method that the server does not have.
+/// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: u32 = 12;
 
-/// The users and roles, as soon as they have been copied.
+/// The pending result of a copy of users and roles.
 pub(super) type Copying = oneshot::Receiver<Result<Arc<Store>, Error>>;
 
 fn start(settings: Settings, directory: PathBuf) -> io::Result<Copying> {
-    let (told, copying) = oneshot::channel();
-    // The follower may not wait any more.
-    let run = move || drop(told.send(copy::users(settings, &directory)));
+    let (sender, copying) = oneshot::channel();
+    // The replicator may have stopped waiting.
+    let run = move || drop(sender.send(copy::users(settings, &directory)));
     thread::Builder::new().name("copy users".into()).spawn(run)?;
     Ok(copying)
 }
 
 impl Follower {
-    /// Whether users and roles are those of the source; `None` if it does not tell.
+    /// Returns whether users and roles match the source's, or `None` if that cannot be determined.
     pub(super) async fn has_same_users(&self) -> Result<Option<bool>, Error> {
         match self.source.call(&pb::AuthStatusRequest {}).await {
             Ok(pb::AuthStatusResponse { enabled, auth_revision, .. }) => {
                 let here = (self.users.is_enabled(), self.users.revision());
                 Ok(Some(here == (enabled, auth_revision)))
             }
-            // etcd 3.4
+            // etcd 3.4 has no `AuthStatus`.
             Err(client::Error::Status { code: UNIMPLEMENTED, .. }) => {
                 let there = self.source.call(&pb::AuthUserListRequest {}).await?.users;
-                if !there.is_empty() && !self.users.is_enabled() && self.requires_login().await? {
+                if !there.is_empty() && !self.users.is_enabled() && self.is_auth_enabled().await? {
                     return Ok(Some(false));
                 }
                 Ok((there.is_empty() && self.users.is_empty()).then_some(true))
@@ -50,8 +50,9 @@ impl Follower {
         }
     }
 
-    /// Whether authentication is enabled at a source without `AuthStatus`. The error for a login without a name tells.
-    async fn requires_login(&self) -> Result<bool, Error> {
+    /// Detects whether authentication is enabled at a source without `AuthStatus`, from the error
+    /// that an empty `Authenticate` request returns.
+    async fn is_auth_enabled(&self) -> Result<bool, Error> {
         match self.source.call(&pb::AuthenticateRequest::default()).await {
             Err(client::Error::Status { message, .. }) => {
                 Ok(message == Status::AUTH_FAILED.message)
@@ -60,11 +61,11 @@ impl Follower {
         }
     }
 
-    /// Begins to copy users and roles if they differ, and uses those that have arrived. With `waits`, they are the same
-    /// afterwards, unless they change again.
+    /// Starts copying users and roles if they differ, and imports a finished copy. If `waits`,
+    /// waits for a fresh copy, so they match afterwards unless they change again.
     pub(super) async fn copy_users(&mut self, waits: bool) -> Result<(), Error> {
         if waits {
-            // It may lack the last changes.
+            // A copy in progress may be missing the latest changes.
             self.copying = None;
         }
         if self.copying.is_none() {
