@@ -1,4 +1,4 @@
-//! Alarms that this member raises and ends for itself, through the leader.
+//! Raises and clears this member's own alarms, through the leader.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use crate::request::Error;
 use crate::runtime;
 use crate::storage::background::{Background, Job};
 
-/// After an error, the leader is asked again after this time.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// Raises an alarm in the background. If that fails, the engine asks for it again when it is still necessary.
+/// Raises an alarm in the background. Failures are ignored: the engine requests it again if it is
+/// still needed.
 pub(super) fn raise(queue: &Rc<RequestQueue>, kind: AlarmType) {
     let queue = Rc::clone(queue);
     runtime::spawn(async move {
@@ -23,7 +23,7 @@ pub(super) fn raise(queue: &Rc<RequestQueue>, kind: AlarmType) {
     });
 }
 
-/// Ends the alarm `CORRUPT` after the damaged checkpoint was replaced.
+/// Clears the `CORRUPT` alarm after the corrupt checkpoint has been replaced.
 pub(super) async fn end_repaired(queue: Rc<RequestQueue>, background: Background) {
     let member = queue.identity().member_id;
     let end = || alarm::change(&queue, member, AlarmType::Corrupt, AlarmAction::Deactivate);

@@ -1,6 +1,6 @@
-//! Finds the members of the cluster when a member starts for the first time. They are those of
-//! `--initial-cluster`, which are checked as in etcd. With `--initial-cluster-state existing`, the
-//! members of the existing cluster are asked for them. Later starts use the data directory.
+//! Determines the membership on a member's first startup. It comes from `--initial-cluster`,
+//! validated as in etcd, or with `--initial-cluster-state existing` from the running members. Later
+//! startups read it from the data directory.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs as _};
@@ -13,39 +13,27 @@ use crate::config::{Config, Url};
 use crate::peer::{self, Found};
 use crate::redo::Configuration;
 
-/// Why the member does not start. Errors that also exist in etcd have its texts.
+/// A bootstrap error. Those that also exist in etcd use etcd's wording.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// `--initial-cluster` does not have this member.
     #[error("couldn't find local name {0:?} in the initial cluster configuration")]
     NotInCluster(String),
-    /// `--initial-cluster` has a URL of this member that it does not advertise.
+    /// `--initial-cluster` lists a URL for this member that the member does not advertise.
     #[error(
         "--initial-cluster has {listed} but missing from --initial-advertise-peer-urls={advertised}"
     )]
-    NotAdvertised {
-        /// The member's URLs that it does not advertise.
-        listed: String,
-        /// The URLs that it advertises.
-        advertised: String,
-    },
-    /// This member advertises a URL that `--initial-cluster` does not have.
+    NotAdvertised { listed: String, advertised: String },
+    /// This member advertises a URL that `--initial-cluster` does not list.
     #[error(
         "--initial-advertise-peer-urls has {advertised} but missing from --initial-cluster={listed}"
     )]
-    NotListed {
-        /// The member's URLs that `--initial-cluster` does not have.
-        advertised: String,
-        /// The URLs that it has.
-        listed: String,
-    },
-    /// Two members have the same URL.
+    NotListed { advertised: String, listed: String },
     #[error("initial cluster {0} has duplicate url")]
     DuplicateUrl(String),
-    /// `--initial-cluster` has no other member, so there is none to ask about the existing cluster.
+    /// `--initial-cluster` lists no other member to query about the existing cluster.
     #[error("--initial-cluster-state existing: --initial-cluster has no other member")]
     NoOthers,
-    /// None of the members of the existing cluster answers.
+    /// No member of the existing cluster responded.
     #[error("could not retrieve cluster information from the given URLs: {0}")]
     NoAnswer(String),
     /// The other members belong to a cluster that these flags do not describe.
@@ -54,29 +42,25 @@ pub enum Error {
          `etcdctl member add`, and start it with --initial-cluster-state existing"
     )]
     OtherCluster(u64),
-    /// The existing cluster does not have this member.
+    /// This member has not been added to the existing cluster.
     #[error(
         "the cluster has no member at {0}: add it first, with `etcdctl member add`, and give it the same URLs by \
          --initial-advertise-peer-urls"
     )]
     NotAdded(String),
-    /// This member took part in the cluster with another data directory. Entries that it has
-    /// acknowledged are missing in this one, so its vote could lose data.
+    /// This member has participated before with a different data directory. Entries that it
+    /// acknowledged are missing now, so letting it vote could lose data.
     #[error(
         "member {0:016x} has already been bootstrapped, with a data directory that is not here. If that is lost, remove \
          the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`. Then start it again"
     )]
     TookPart(u64),
-    /// The members cannot be found with `--discovery-…`.
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
 }
 
-/// The members of the cluster that this member starts or joins. If the cluster exists already, also
-/// its number of lanes.
-///
-/// # Errors
-/// [`Error`]
+/// Returns the membership of the cluster that this member creates or joins and, when joining, the
+/// cluster's lane count.
 pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     let config = &*discovery::find(config)?;
     let members = members(config)?;
@@ -99,7 +83,8 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
                 .try_for_each(|found| refuse_known(&found.configuration, members.own_id))?;
             return Ok((members, None));
         }
-        // This member was removed, because its data directory is lost. It joins as the one that was added in its place.
+        // This member was removed after losing its data directory. It joins as the member that was
+        // added to replace it.
     }
     if members.others().next().is_none() {
         return Err(Error::NoOthers);
@@ -114,34 +99,31 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     Ok((Members { cluster_id, own_id, mark: 0, configuration }, Some(lanes)))
 }
 
-/// Refuses a new data directory for a member that has taken part in the cluster already. It has published its client
-/// URLs then, and the list has the mark of its directory.
+/// Rejects a fresh data directory for a member that has participated before, as shown by its
+/// published client URLs or its recorded directory ID.
 fn refuse_known(list: &Configuration, own_id: u64) -> Result<(), Error> {
     let has_urls = |member: &pb::Member| member.id == own_id && !member.client_ur_ls.is_empty();
     let took_part = list.marks.contains_key(&own_id) || list.members.iter().any(has_urls);
     if took_part { Err(Error::TookPart(own_id)) } else { Ok(()) }
 }
 
-/// The members in the flags.
-///
-/// # Errors
-/// [`Error`]
+/// Validates the flags and returns the membership they describe.
 pub(crate) fn members(config: &Config) -> Result<Members, Error> {
     let Config { name, initial_cluster: cluster, advertise_peer_urls: advertised, .. } = config;
     let not_in_cluster = || Error::NotInCluster(name.clone());
     let own = cluster.iter().find(|(member, _)| member == name);
     let (_, listed) = own.ok_or_else(not_in_cluster)?;
-    if let Some(url) = first_without(listed, advertised) {
+    if let Some(url) = first_missing(listed, advertised) {
         let advertised = text(advertised);
         return Err(Error::NotAdvertised { listed: format!("{name}={url}"), advertised });
     }
-    if let Some(url) = first_without(advertised, listed) {
-        let listed = text_of(std::slice::from_ref(&(name.clone(), listed.clone())));
+    if let Some(url) = first_missing(advertised, listed) {
+        let listed = format_cluster(std::slice::from_ref(&(name.clone(), listed.clone())));
         return Err(Error::NotListed { advertised: url.to_string(), listed });
     }
     let mut urls = BTreeSet::new();
     if !cluster.iter().flat_map(|(_, urls)| urls).all(|url| urls.insert(url)) {
-        return Err(Error::DuplicateUrl(text_of(cluster)));
+        return Err(Error::DuplicateUrl(format_cluster(cluster)));
     }
     let strings = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
     let cluster: Vec<_> =
@@ -149,8 +131,9 @@ pub(crate) fn members(config: &Config) -> Result<Members, Error> {
     Members::first(&cluster, &config.cluster_token, name).ok_or_else(not_in_cluster)
 }
 
-/// The first of `urls` that is not among `others`. Two names of the same host are equal.
-fn first_without<'a>(urls: &'a [Url], others: &[Url]) -> Option<&'a Url> {
+/// Returns the first of `urls` that is not in `others`. Host names that resolve to the same address
+/// are equal.
+fn first_missing<'a>(urls: &'a [Url], others: &[Url]) -> Option<&'a Url> {
     let has = |url: &&Url| {
         others.contains(url)
             || address(url).is_some_and(|at| {
@@ -169,7 +152,7 @@ fn text(urls: &[Url]) -> String {
 }
 
 /// Formats a cluster like `--initial-cluster`.
-fn text_of(cluster: &[(String, Vec<Url>)]) -> String {
+fn format_cluster(cluster: &[(String, Vec<Url>)]) -> String {
     let pair = |(name, urls): &(String, Vec<Url>)| {
         urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
     };
@@ -187,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_members_are_those_of_the_flags_with_etcds_numbers() {
+    fn flags_yield_the_same_ids_as_etcd() {
         let urls = "--initial-advertise-peer-urls=http://127.0.0.1:17381";
         let cluster = "--initial-cluster=m1=http://127.0.0.1:17381,m2=http://127.0.0.1:17382,\
                        m3=http://127.0.0.1:17383";
@@ -203,14 +186,14 @@ mod tests {
             (8_278_894_374_723_263_100, "m3"),
         ];
         assert_eq!(listed.collect::<Vec<_>>(), expected);
-        // Without `--initial-cluster`, there is only this member, at the URLs that it advertises.
+        // Without `--initial-cluster`, the cluster is just this member at its advertised URLs.
         let alone = of(&flags[..2]).expect("a cluster");
         let alone = alone.configuration.members;
         assert_eq!((alone.len(), alone[0].name.as_str()), (1, "m1"));
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused_in_etcds_words() {
+    fn inconsistent_flags_are_rejected_with_etcds_messages() {
         let urls = "--initial-advertise-peer-urls=http://127.0.0.1:1";
         let refused = |more: &[&str]| {
             let flags = [&["--name=a", urls][..], more].concat();
@@ -239,7 +222,7 @@ mod tests {
             "--initial-advertise-peer-urls has http://127.0.0.1:3 but missing from \
              --initial-cluster=a=http://127.0.0.1:1"
         );
-        // Another name of the same host.
+        // An alias of the same host.
         let local = "--initial-cluster=a=http://localhost:1";
         assert!(of(&["--name=a", urls, local]).is_ok());
     }

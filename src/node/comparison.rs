@@ -1,15 +1,16 @@
-//! Compares the data of the members, as `server/etcdserver/corrupt.go` of etcd does, with its messages in the log.
+//! Corruption checks across members, modeled on etcd's `server/etcdserver/corrupt.go` and using its
+//! log messages.
 //!
 //! ```text
-//! at a start       a member compares itself with the others       a difference ends the member
-//! regularly        the leader compares the others with itself     a difference raises CORRUPT for the other member
-//! a compaction     the leader compares all members at its         a difference raises CORRUPT for the minority, or for
-//!                  revision                                       member 0 if there is no majority
+//! on startup       a member compares itself with the others       on mismatch, it exits
+//! periodically     the leader compares the others with itself     raises CORRUPT for the other member
+//! after compaction the leader compares all members at the         raises CORRUPT for the minority, or
+//!                  compaction revision                            for member 0 if there is no majority
 //! ```
 //!
-//! The data of a member is its HashKV at a revision. Each turn of a core reads a small part for it, so requests of clients
-//! are not delayed. Two digests can only be compared if both members have compacted up to the same revision. Otherwise
-//! they are compared the next time.
+//! Members are compared by their HashKV at a revision. The hash is computed a little per turn, so
+//! it does not delay client requests. Two digests are only comparable if both members have
+//! compacted to the same revision; otherwise the comparison is left to the next round.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -26,52 +27,50 @@ use crate::auth::Permit;
 use crate::request::{Answer, Error, Reply, Request, StatusReply};
 use crate::runtime;
 
-/// At a start, each other member has this time for its digest, as in etcd. Otherwise clients would wait too long.
-const WITHIN_AT_START: Duration = Duration::from_secs(7);
+/// Per-peer timeout of the initial check, as in etcd. It is short because clients are waiting.
+const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// The same while the member runs. The digest of a large store takes long.
+/// Per-peer timeout of later checks. Hashing a large store is slow.
 const WITHIN: Duration = Duration::from_secs(600);
 
-/// After the comparison at a compaction, the next one waits this many times as long as it took. So it needs less than 1 % of
-/// a core, also with a large store that is compacted often.
-const PAUSES: u32 = 100;
+/// After a compaction check, the next one waits this many times as long as it took. This keeps the
+/// checks below 1% of a core, even for a large, frequently compacted store.
+const PAUSE_FACTOR: u32 = 100;
 
-/// The member that the alarm names if it is unknown which one has wrong data.
+/// The member ID in the alarm when it is unknown which member is corrupt.
 const UNKNOWN: u64 = 0;
 
-/// HashKV of a member.
+/// A member's HashKV response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Digest {
     hash: u32,
-    /// The revision of the digest.
+    /// The revision that was hashed.
     revision: i64,
     compact_revision: i64,
-    /// The member's current revision when it answered.
+    /// The member's current revision when it responded.
     current: i64,
 }
 
-/// A member, and its digest if it has answered.
+/// A member ID and its digest, if it responded.
 type Answered = (u64, Option<Digest>);
 
-/// Compares this member with the others. Clients are accepted afterwards.
-///
-/// # Errors
-/// [`Failure::Inconsistent`]
+/// The initial corruption check, which runs before clients are accepted. Fails with
+/// [`Failure::Inconsistent`] if a peer's hash differs.
 pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<(), Failure> {
     let member = shared.identity.member;
     let local = id(member);
-    let timeout = format!("{}s", WITHIN_AT_START.as_secs());
+    let timeout = format!("{}s", INITIAL_CHECK_TIMEOUT.as_secs());
     tracing::info!("local-member-id" = local, timeout, "starting initial corruption check");
     let own = match digest(queue, 0).await {
         Ok(own) => own,
-        // A damaged block. The member repairs it while it runs.
+        // A corrupt block, which the member repairs while running.
         Err(error) => {
             tracing::warn!("local-member-id" = local, %error, "failed to fetch hash");
             return Ok(());
         }
     };
     let mut differs = false;
-    for (other, theirs) in ask_others(queue, member, own.revision, WITHIN_AT_START).await {
+    for (other, theirs) in ask_others(queue, member, own.revision, INITIAL_CHECK_TIMEOUT).await {
         let Some(theirs) = theirs.filter(|theirs| theirs.hash != own.hash) else { continue };
         let is_comparable = theirs.compact_revision == own.compact_revision;
         differs |= is_comparable;
@@ -95,7 +94,7 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
     Ok(())
 }
 
-/// Starts the regular comparisons for which there are flags.
+/// Starts the periodic checks that are enabled.
 pub(super) fn start(queue: &Rc<RequestQueue>, shared: &Arc<Shared>) {
     if let Some(interval) = shared.config.corrupt_check_time {
         let (queue, shared) = (Rc::clone(queue), Arc::clone(shared));
@@ -114,7 +113,7 @@ pub(super) fn start(queue: &Rc<RequestQueue>, shared: &Arc<Shared>) {
     if let Some(interval) = shared.config.compact_hash_check_time {
         let (queue, shared) = (Rc::clone(queue), Arc::clone(shared));
         runtime::spawn(async move {
-            // The compaction at which all members were equal.
+            // `checked` is the last compaction revision at which all members matched.
             let (mut checked, mut pause) = (0, interval);
             while wait(&shared, pause).await {
                 let began = Instant::now();
@@ -123,13 +122,13 @@ pub(super) fn start(queue: &Rc<RequestQueue>, shared: &Arc<Shared>) {
                 {
                     tracing::warn!(%error, "failed to check hash KV");
                 }
-                pause = interval.max(began.elapsed() * PAUSES);
+                pause = interval.max(began.elapsed() * PAUSE_FACTOR);
             }
         });
     }
 }
 
-/// Waits for `interval`. Returns false if the member stops.
+/// Sleeps for `interval`. Returns false if the member is shutting down.
 async fn wait(shared: &Shared, interval: Duration) -> bool {
     runtime::sleep(interval).await;
     !shared.shutdown.is_asked()
@@ -144,11 +143,11 @@ async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
     let member = shared.identity.member;
     let own = digest(queue, 0).await?;
     let others = ask_others(queue, member, own.revision, WITHIN).await;
-    // Confirms that this member still leads, so that no other one can be ahead of it.
+    // Confirm that this member is still the leader, so no other member can be ahead of it.
     queue.ask(Permit::MEMBER, Request::ReadIndex).await?;
     let now = compacted(queue).await?;
     if !leads(shared) {
-        // The next leader has answered that, and this member may not know the last compaction yet.
+        // A new leader served the read, and this member may not know the latest compaction yet.
         return Ok(());
     }
     let mut accused = None;
@@ -178,8 +177,8 @@ async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
     }
 }
 
-/// What is wrong with the digest of another member, if `own` is that of the leader at the same revision. `now` has the
-/// revisions of the leader after the other member has answered.
+/// Returns how a follower's digest contradicts the leader's, if it does. `own` is the leader's
+/// digest at the same revision; `now` holds the leader's revisions after the follower responded.
 fn contradiction(own: &Digest, now: &Digest, theirs: &Digest) -> Option<&'static str> {
     if theirs.current > now.current {
         Some("revision from follower must be less than or equal to leader's")
@@ -192,8 +191,9 @@ fn contradiction(own: &Digest, now: &Digest, theirs: &Digest) -> Option<&'static
     }
 }
 
-/// On the leader: compares all members at the revision of the last compaction, unless they were equal there before. A
-/// store that does not fit into memory is not compared, because its digest needs all of the disk for minutes.
+/// On the leader: compares all members at the last compaction revision, unless they already matched
+/// there. Stores that do not fit in memory are skipped, because hashing them saturates the disk for
+/// minutes.
 async fn compare_compacted(
     queue: &RequestQueue,
     shared: &Shared,
@@ -261,11 +261,11 @@ async fn compare_compacted(
 #[derive(PartialEq, Eq, Debug)]
 enum Verdict {
     Equal,
-    /// These members have other data than the majority. [`UNKNOWN`] if there is no majority.
+    /// These members disagree with the majority. Contains only [`UNKNOWN`] if there is no majority.
     Accused(Vec<u64>),
 }
 
-/// Compares the hashes of members of a cluster with `count` members. Some may be missing.
+/// Compares the hashes of a cluster of `count` members, some of which may not have responded.
 fn judge(digests: &[(u64, u32)], count: usize) -> Verdict {
     let mut by_hash: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
     for (member, hash) in digests {
@@ -280,24 +280,24 @@ fn judge(digests: &[(u64, u32)], count: usize) -> Verdict {
     Verdict::Accused(by_hash.into_values().flatten().collect())
 }
 
-/// The digest of this member at a revision, or at the current one for 0.
+/// Hashes this member's store at `revision`, or at the current revision if it is 0.
 async fn digest(queue: &RequestQueue, revision: i64) -> Result<Digest, Error> {
     queue.ask(Permit::MEMBER, Request::HashKv { revision }).await.map(read)
 }
 
-/// The current revision, and the revision of the last compaction. Nothing has a negative revision, so no data is read.
+/// Returns the current and compaction revisions. Hashing at revision -1 reads no data.
 async fn compacted(queue: &RequestQueue) -> Result<Digest, Error> {
     digest(queue, -1).await
 }
 
-/// Asks the other members for their digests at `revision`, one after the other, so that few of them are busy at a time.
+/// Requests each peer's digest at `revision`, one at a time so that they are not all busy together.
 async fn ask_others(
     queue: &RequestQueue,
     local: u64,
     revision: i64,
     within: Duration,
 ) -> Vec<Answered> {
-    let within_ms = u64::try_from(within.as_millis()).expect("some minutes");
+    let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
     let mut answers = Vec::new();
     for member in others(queue, local).await {
         let request = Request::PeerHash { member, revision, within_ms };
@@ -316,7 +316,6 @@ async fn ask_others(
     answers
 }
 
-/// The ids of the other members.
 async fn others(queue: &RequestQueue, local: u64) -> Vec<u64> {
     let Ok(status) = status(queue).await else { return Vec::new() };
     status.members.iter().map(|member| member.id).filter(|id| *id != local).collect()
@@ -325,18 +324,18 @@ async fn others(queue: &RequestQueue, local: u64) -> Vec<u64> {
 async fn status(queue: &RequestQueue) -> Result<StatusReply, Error> {
     match queue.ask(Permit::MEMBER, Request::Status).await?.reply {
         Reply::Status(status) => Ok(status),
-        _ => unreachable!("the status answers the request for it"),
+        _ => unreachable!("expected a status reply"),
     }
 }
 
 fn read(answer: Answer) -> Digest {
     let Reply::Hash { hash, compact_revision, hash_revision } = answer.reply else {
-        unreachable!("a digest answers the request for one")
+        unreachable!("expected a hash reply")
     };
     Digest { hash, revision: hash_revision, compact_revision, current: answer.revision.0 }
 }
 
-/// A member as etcd writes it.
+/// Formats a member ID as etcd does.
 fn id(member: u64) -> String {
     format!("{member:x}")
 }
@@ -346,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_minority_is_accused_and_nobody_without_a_majority() {
+    fn the_minority_is_blamed_only_if_there_is_a_majority() {
         let accused = |members: &[u64]| Verdict::Accused(members.to_vec());
         for (digests, count, verdict) in [
             (&[(1, 7), (2, 7), (3, 7)][..], 3, Verdict::Equal),
@@ -363,9 +362,9 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_is_only_accused_of_what_cannot_be_right() {
+    fn a_follower_is_blamed_only_for_impossible_digests() {
         let own = Digest { hash: 7, revision: 10, compact_revision: 4, current: 10 };
-        // Meanwhile there were writes and a compaction.
+        // Writes and a compaction have happened since.
         let now = Digest { hash: 0, revision: -1, compact_revision: 6, current: 12 };
         let found = |theirs: Digest| contradiction(&own, &now, &theirs).map(|text| &text[..16]);
         assert_eq!(found(own), None);

@@ -1,8 +1,9 @@
-//! The drive loop of a core, which connects the engine with the log, other cores, other members and clients.
+//! A core's drive loop, which connects the engine to the log, other cores, peers and clients.
 //!
-//! In each turn the loop takes all inputs since the last one (finished writes, messages of other cores and members,
-//! requests), calls [`Engine::step`] for each, and carries out the [`Effects`]. Between two turns it waits in
-//! [`Drive::arrived`]. It knows neither what a request means nor what a record holds.
+//! Each turn collects the inputs that arrived since the last one (completed writes, messages from
+//! cores and peers, requests), calls [`Engine::step`] for each, and executes the [`Effects`].
+//! Between turns the loop waits in [`Drive::arrived`]. It does not interpret requests or log
+//! records.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -40,27 +41,27 @@ use crate::storage::background::Background;
 use crate::storage::disk_reserve::LogReserve;
 use crate::watch::{StreamId, WatchInput};
 
-/// After this time a turn takes no more requests. With the work at the end of a turn, a turn then lasts about a
-/// millisecond. Messages of other cores are always taken completely (R11).
+/// A turn stops taking requests after this long. Including the work at its end, it then lasts about
+/// a millisecond. Messages from other cores are always drained completely (R11).
 const TURN: Duration = Duration::from_micros(500);
 
-/// The turn's duration is checked once for this many inputs of clients.
-const INPUTS_PER_LOOK: usize = 8;
+/// The turn's elapsed time is checked once per this many client inputs.
+const INPUTS_PER_TIME_CHECK: usize = 8;
 
 /// After this much work, or this many turns, the loop calls [`runtime::pause`].
 ///
-/// An executor may poll its sockets, timers and finished writes only when no task can run. Connections that always
-/// have another request would prevent that for ever. All of them wait for this loop, so the loop has to pause. A
-/// pause costs a system call. Only time spent in turns counts, so a single client does not cause a pause with each
-/// request.
+/// An executor may poll its sockets, timers and completions only when no task is runnable, and busy
+/// connections could prevent that indefinitely. They all wait on this loop, so pausing it lets the
+/// executor poll. A pause costs a system call. Only time spent in turns counts, so a single client
+/// does not trigger a pause per request.
 const PAUSE_AFTER: Duration = Duration::from_micros(300);
 const PAUSE_AFTER_TURNS: u32 = 32;
 
-/// If a core has a single request, it blocks for up to this time until the request's write is durable.
+/// With only one request in flight, the core blocks for up to this long until its write is durable.
 ///
-/// To park and to wake the executor costs about ten system calls and two interrupts, which is more than the write
-/// takes on a fast disk. Another request that arrives meanwhile waits no longer than this. With a slower disk the
-/// executor parks after this time.
+/// Parking and waking the executor costs about ten system calls and two interrupts, which is more
+/// than the write takes on a fast disk. A request that arrives in the meantime is delayed by at
+/// most this long. On a slower disk the executor parks once the wait times out.
 const LONE_WAIT: Duration = Duration::from_micros(250);
 
 /// Longer turns are counted as slow.
@@ -73,13 +74,12 @@ pub(super) struct Parts<D> {
     /// Which entries each segment of the log holds.
     pub retained: Retained,
     pub mesh: Mesh<CoreMessage>,
-    /// Connections to other members.
     pub links: Links,
-    /// Learns the tokens that other members issue.
+    /// Is told about the tokens that other members issue.
     pub issuer: Arc<Issuer>,
     pub queue: Rc<RequestQueue>,
     pub linger: Rc<Linger<CoreMessage>>,
-    /// Only on core 0, which decides when to make checkpoints.
+    /// Only on core 0, which schedules checkpoints.
     pub background: Option<Background>,
     pub reserve: LogReserve,
     /// Only on core 0.
@@ -90,19 +90,17 @@ pub(super) struct Parts<D> {
     pub pulses: Arc<[Pulse]>,
     pub core: usize,
     pub metrics: Arc<metrics::Core>,
-    /// Whether this core accepts connections of clients before it serves.
+    /// Whether this core accepts client connections before the engine serves.
     pub accepts_early: bool,
-    /// Called once, when the engine begins to serve.
+    /// Called once, when the engine starts serving.
     pub serves: Option<Box<dyn FnOnce()>>,
-    /// Called once, when the process must end: the cluster has removed this member ([`Event::Removed`]), or the member
-    /// cannot go on with its data ([`Event::Failed`]).
+    /// Called once, when the process must exit: the member was removed from the cluster
+    /// ([`Event::Removed`]), or its data is unusable ([`Event::Failed`]).
     pub ends: Option<Box<dyn FnOnce(Event)>>,
 }
 
-/// Runs the loop until the member stops, and closes the log.
-///
-/// # Errors
-/// The log failed. All writes that were acknowledged are durable.
+/// Runs the loop until the member stops, then closes the log. Fails only if the log does;
+/// acknowledged writes are durable either way.
 pub(super) async fn drive<D: Disk>(parts: Parts<D>) -> Result<(), cored_wal::Error> {
     let mut drive = Drive::new(parts);
     poll_fn(|cx| {
@@ -111,24 +109,23 @@ pub(super) async fn drive<D: Disk>(parts: Parts<D>) -> Result<(), cored_wal::Err
         Poll::Ready(())
     })
     .await;
-    let ended = drive.run().await;
+    let result = drive.run().await;
     drive.pulse().watch(None, 0);
-    ended?;
-    // This may block: the core has nothing else to do any more.
+    result?;
+    // Blocking is fine here: the core has no other work left.
     drive.parts.log.close()
 }
 
 struct Drive<D> {
     parts: Parts<D>,
     effects: Effects,
-    /// Inputs of clients that no turn has taken yet. At most `IN_FLIGHT_MAX` of them are requests; the rest are inputs
-    /// of watch streams.
+    /// Client inputs that no turn has taken yet. At most `IN_FLIGHT_MAX` are requests; the rest
+    /// belong to watch streams.
     backlog: Backlog,
     /// Turns whose records are not durable yet.
     unpersisted: VecDeque<LoggedTurn>,
-    /// When records have become durable last.
+    /// When records last became durable.
     durable_ms: u64,
-    /// Measures the latency of writes.
     writes: WriteTimes,
     load: Load,
     counting: Counting,
@@ -136,23 +133,23 @@ struct Drive<D> {
     timer: Timer,
     timer_due_ms: u64,
     beat_due_ms: u64,
-    /// How many bytes the log had written at the last tick.
+    /// The log's byte counter at the last tick.
     logged_bytes: u64,
     /// Time spent in turns, and number of turns, since the last pause.
     worked: Duration,
     turns: u32,
-    /// Whether the last turn had answers. The tasks of their connections must run to send them.
+    /// Whether the last turn delivered responses. Their connection tasks must run to send them.
     delivered: bool,
     /// Whether the loop has blocked for a write since it last waited in [`Drive::arrived`].
     waited: bool,
     stopping: bool,
 }
 
-/// A turn that had records for the log.
+/// A turn that appended records to the log.
 struct LoggedTurn {
     /// Its last record.
     last: Sequence,
-    /// Its number for the engine.
+    /// The engine's turn number.
     turn: u64,
     at_ms: u64,
 }
@@ -267,11 +264,11 @@ impl<D: Disk> Drive<D> {
                 matches!(input, Input::Request(_, Request::Txn(_) | Request::DeleteRange(_)));
             engine.step(input, now_ms, fx);
             taken += 1;
-            if (may_be_long || taken % INPUTS_PER_LOOK == 0) && began.elapsed() >= TURN {
+            if (may_be_long || taken % INPUTS_PER_TIME_CHECK == 0) && began.elapsed() >= TURN {
                 break;
             }
         }
-        self.stop_in_order(now_ms);
+        self.advance_shutdown(now_ms);
         self.parts.engine.flush(now_ms, &mut self.effects);
         self.carry_out(now_ms)
     }
@@ -293,19 +290,19 @@ impl<D: Disk> Drive<D> {
         Ok(())
     }
 
-    /// Carries out the effects of a turn. Writes are started first, because they take longest. Answers and messages
-    /// never depend on writes of the same turn.
+    /// Executes a turn's effects. Writes are submitted first, because they take longest. Responses
+    /// and messages never depend on writes from the same turn.
     fn carry_out(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
         let Parts { log, retained, .. } = &mut self.parts;
         let last = append(log, retained, &mut self.effects.records);
         if let Some(turn) = self.effects.turn.take() {
-            let last = last.expect("a turn with a number has records");
+            let last = last.expect("a numbered turn has records");
             self.unpersisted.push_back(LoggedTurn { last, turn, at_ms: now_ms });
             self.load.logged();
         }
         log.submit()?;
         self.send_messages();
-        self.tend_log(now_ms)?;
+        self.maintain_log(now_ms)?;
         self.deliver();
         let Parts { queue, links, background, serves, .. } = &mut self.parts;
         let fx = &mut self.effects;
@@ -325,16 +322,18 @@ impl<D: Disk> Drive<D> {
         Ok(())
     }
 
-    /// Sends the messages to other cores and members. Tells the main thread if this member must end.
+    /// Sends messages to other cores and peers, and notifies the main thread if the member must
+    /// exit.
     fn send_messages(&mut self) {
         let Parts { engine, mesh, links, queue, metrics, ends, .. } = &mut self.parts;
         let fx = &mut self.effects;
-        // Before other cores learn that a change of users is effective on this core.
+        // Publish auth changes to this core's clients before other cores learn that they have taken
+        // effect here.
         queue.set_auth(engine.auth());
         queue.set_version(engine.version());
         queue.set_follows(engine.follows());
-        // Before the messages to other members. When these answer another core of this member, that core must already
-        // know of this turn's changes, for example that the member leads.
+        // Send to cores before peers. When a peer's response reaches another local core, that core
+        // must already know this turn's changes, for example that this member is now the leader.
         mesh.send(&mut fx.mesh);
         fx.wake.drain(..).for_each(|core| mesh.poke(core));
         links.set_version(engine.version().release);
@@ -353,14 +352,15 @@ impl<D: Disk> Drive<D> {
         }
     }
 
-    /// Does what the log needs in each turn, and recycles segments that a checkpoint has made needless.
-    fn tend_log(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
+    /// Runs per-turn log maintenance, and recycles segments that a checkpoint has made obsolete.
+    fn maintain_log(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
         let Parts { log, retained, metrics, reserve, .. } = &mut self.parts;
         reserve.turn(log, now_ms)?;
         if log.next_tick_ms().is_some_and(|due_ms| due_ms <= now_ms) {
             log.tick(now_ms)?;
         }
-        // After both calls that start writes. A write that is noticed only at its end takes no time.
+        // Must follow both calls that can start a write. A write first seen when it completes would
+        // be timed as zero.
         self.writes.note(&log.stats(), metrics);
         if let Some(cuts) = self.effects.recycle.take()
             && let Some(first) = retained.first_needed(&cuts, log.durable().0)
@@ -372,7 +372,7 @@ impl<D: Disk> Drive<D> {
         Ok(())
     }
 
-    /// Delivers answers and events to the tasks of this core's clients.
+    /// Delivers responses and watch events to this core's client tasks.
     fn deliver(&mut self) {
         let Parts { engine, queue, metrics, .. } = &mut self.parts;
         let fx = &mut self.effects;
@@ -406,11 +406,11 @@ impl<D: Disk> Drive<D> {
         polls || wants_turn || !self.backlog.is_empty() || self.is_over()
     }
 
-    /// Whether this core has a single request, which waits for its write, and nothing else to do.
+    /// Returns whether the core's only work is a single request that is waiting for its write.
     fn is_lone(&self) -> bool {
         let Parts { engine, log, links, queue, .. } = &self.parts;
         let lone = log.in_flight() == 1 && engine.waiting() == 1 && queue.in_flight() <= 1;
-        // Blocking would delay the messages of other members.
+        // Blocking would delay peer messages.
         let lone = lone && links.is_alone();
         lone && !self.waited && !self.delivered && self.finished.is_some()
     }
@@ -418,7 +418,7 @@ impl<D: Disk> Drive<D> {
     async fn pause(&mut self) {
         self.parts.linger.visits();
         runtime::pause().await;
-        // Connections of clients have been read during the pause. Read those of other members now.
+        // Client connections were read during the pause. Now read the peer connections.
         poll_fn(|cx| {
             let _ = self.parts.links.poll_arrived(cx, self.parts.mesh.may_pass());
             Poll::Ready(())
@@ -427,7 +427,7 @@ impl<D: Disk> Drive<D> {
         (self.worked, self.turns) = (Duration::ZERO, 0);
     }
 
-    /// Waits until there is something to do. Everything that wakes this loop is registered here.
+    /// Polls for new work. Every source that wakes this loop is registered here.
     fn arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.arm_timer(cx);
         let mut arrived = self.parts.queue.poll_arrived(cx.waker()).is_ready();
@@ -435,7 +435,7 @@ impl<D: Disk> Drive<D> {
             && finished.poll_event(cx).is_ready()
         {
             arrived = true;
-            // The event shows that the executor has polled its rings.
+            // Receiving the event proves that the executor has polled its rings.
             self.parts.linger.visits();
         }
         if self.parts.clock.now_ms() >= self.timer_due_ms {
@@ -443,16 +443,17 @@ impl<D: Disk> Drive<D> {
             arrived = true;
         }
         arrived |= self.parts.mesh.poll_arrived(cx.waker()).is_ready();
-        // After the line above: the mesh wakes this core when it may read again.
+        // Must follow the mesh poll: the mesh wakes this core when backpressure on peer reads is
+        // lifted.
         arrived |= self.parts.links.poll_arrived(cx, self.parts.mesh.may_pass()).is_ready();
         if arrived { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Sets the timer, which serves both for the engine's tick and for the seal of an idle log.
+    /// Arms the timer for the engine's next tick or the sealing of an idle log, whichever is first.
     fn arm_timer(&mut self, cx: &mut Context<'_>) {
         let seal_ms = self.parts.log.next_tick_ms().unwrap_or(u64::MAX);
         let due_ms = self.beat_due_ms.min(seal_ms);
-        // An earlier timer that is set already may stay: it only costs a turn.
+        // Keep an earlier timer that is already armed: it only costs an extra turn.
         if due_ms < self.timer_due_ms {
             self.timer_due_ms = due_ms;
             let wait_ms = due_ms.saturating_sub(self.parts.clock.now_ms());
@@ -461,15 +462,15 @@ impl<D: Disk> Drive<D> {
         }
     }
 
-    /// Takes the next steps of a [`Shutdown`], as far as the other cores have come.
-    fn stop_in_order(&mut self, now_ms: u64) {
+    /// Advances this core through the [`Shutdown`] stages, as far as the other cores allow.
+    fn advance_shutdown(&mut self, now_ms: u64) {
         let shutdown = &self.parts.shutdown;
         if !shutdown.is_asked() {
             return;
         }
         let core = self.parts.core;
         if shutdown.answers_all() {
-            // While the connections still exist.
+            // Fail waiting requests while their connections are still open.
             self.parts.queue.close(Error::Stopped);
         }
         if self.parts.serves.is_some() && !self.parts.accepts_early {
@@ -496,10 +497,10 @@ impl<D: Disk> Drive<D> {
         self.worked += took;
         self.turns += 1;
         let Parts { engine, queue, metrics, .. } = &self.parts;
-        let ended = began + took;
-        queue.set_turn_ended(ended);
+        let result = began + took;
+        queue.set_turn_ended(result);
         metrics.in_flight.set(queue.in_flight() as u64);
-        self.load.note_turn(metrics, engine.order(), self.unpersisted.len(), ended);
+        self.load.note_turn(metrics, engine.order(), self.unpersisted.len(), result);
         self.counting.turn(engine, (began, took), metrics);
         metrics.turns.add(1);
         if took > SLOW_TURN {
@@ -510,13 +511,14 @@ impl<D: Disk> Drive<D> {
         metrics.wal_bytes.set(stats.bytes);
         metrics.wal_groups.set(stats.groups_finished);
         metrics.wal_segment_waits.set(stats.segment_waits);
-        // Records also wait for the write before theirs.
+        // Records queued behind another write are timed from when that write completed.
         let since_ms = |logged: &LoggedTurn| logged.at_ms.max(self.durable_ms).max(1);
         metrics.wal_unfinished_since_ms.set(self.unpersisted.front().map_or(0, since_ms));
     }
 }
 
-/// Counts what only the answers tell: operations of transactions, and leases that exist.
+/// Updates the metrics that can only be derived from replies: transaction operations, and
+/// successful lease grants and renewals.
 fn count_done(metrics: &metrics::Core, reply: &Reply) {
     match reply {
         Reply::Txn(txn) => {
@@ -566,7 +568,7 @@ fn append<D: Disk>(
     last
 }
 
-/// Inputs of clients that wait for a turn.
+/// Client inputs waiting for a turn.
 #[derive(Default)]
 struct Backlog {
     requests: VecDeque<(RequestId, Request)>,
@@ -581,7 +583,7 @@ impl Backlog {
         self.abandoned.extend(inbox.abandoned);
     }
 
-    /// Returns the next input. Abandoned requests come last, so that the request itself always comes first.
+    /// Returns the next input. Cancellations come last, so they never overtake their request.
     fn next(&mut self) -> Option<Input> {
         if let Some((stream, input)) = self.watch.pop_front() {
             return Some(Input::Watch(stream, input));
@@ -597,7 +599,7 @@ impl Backlog {
     }
 }
 
-/// Start times of the writes in progress, at most two, and the log's counters when they were last compared.
+/// Start times of the in-flight writes (at most two), and the log's counters as last seen.
 #[derive(Default)]
 struct WriteTimes {
     started: VecDeque<Instant>,
@@ -606,7 +608,7 @@ struct WriteTimes {
 }
 
 impl WriteTimes {
-    /// Finds writes that have started or finished by the log's counters, and records how long the finished ones took.
+    /// Detects started and completed writes from the log's counters, and records their latency.
     fn note(&mut self, stats: &Stats, metrics: &metrics::Core) {
         let (started, finished) = (stats.groups_started, stats.groups_finished);
         if (started, finished) == (self.groups_started, self.groups_finished) {

@@ -1,4 +1,4 @@
-//! What the drive loop of a core measures for the metrics, besides the requests that it counts one by one.
+//! Metrics that the drive loop samples, apart from the per-request counters.
 
 use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -7,24 +7,25 @@ use crate::engine::{CoreStats, Engine};
 use crate::keys::Revision;
 use crate::metrics;
 
-/// As in etcd, a change that takes longer is slow. Here, a turn evaluates the requests of many clients.
+/// etcd's threshold for a slow apply. Here it applies to a turn, which evaluates many clients'
+/// requests.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 
-/// Time between two counts of the watchers, which takes some nanoseconds for each of them.
-const WATCHERS_EVERY_MS: u64 = 1000;
+/// Interval for counting watchers, which costs a few nanoseconds per watcher.
+const WATCHER_COUNT_INTERVAL_MS: u64 = 1000;
 
 #[derive(Default)]
 pub(super) struct Counting {
-    /// The revision of a write that is not acknowledged yet, and the beginning of the turn that has evaluated it. One
-    /// write at a time is measured.
+    /// The write being sampled for commit latency: its revision, and the start of the turn that
+    /// evaluated it. Only one write is sampled at a time.
     write: Option<(Revision, Instant)>,
-    /// The last compaction, when it was looked at last.
+    /// The compaction revision at the last tick.
     compacted: Option<Revision>,
     watchers_due_ms: u64,
 }
 
 impl Counting {
-    /// A turn has ended, which began at `began` and took `took`.
+    /// Records a completed turn.
     pub(super) fn turn(
         &mut self,
         engine: &Engine,
@@ -56,7 +57,7 @@ impl Counting {
             metrics.compacted_s.set(now.as_secs());
         }
         if now_ms >= self.watchers_due_ms {
-            self.watchers_due_ms = now_ms + WATCHERS_EVERY_MS;
+            self.watchers_due_ms = now_ms + WATCHER_COUNT_INTERVAL_MS;
             let counts = engine.watch_counts();
             metrics.watchers.set(counts.watchers as u64);
             metrics.slow_watchers.set(counts.slow as u64);

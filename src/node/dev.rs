@@ -1,5 +1,5 @@
-//! `cored dev`: runs a cluster on this machine, for trying things out. Each member is a separate process, as in
-//! production. All members end with this process.
+//! `cored dev`: runs a local cluster for experimenting. Each member is a separate process, as in
+//! production, and exits when this process does.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,7 +15,6 @@ use std::time::Duration;
 use super::{port, signals};
 use crate::config::VERSION;
 
-/// The usage text of `cored dev`.
 pub const USAGE: &str = "\
 Usage:
 
@@ -24,29 +23,28 @@ Usage:
     Their data and logs are in DIR, or in a temporary directory that is deleted at the end.
 ";
 
-/// The most members that can be started.
 const MEMBERS_MAX: usize = 5;
 
-/// Where temporary directories are made. Not `/tmp`, which may be in memory.
+/// Parent of temporary data directories. Not `/tmp`, which may be a tmpfs.
 const TEMPORARY: &str = "/var/tmp";
 
-/// A member that has ended starts again after this time. It is long enough to see that the others continue to serve.
-const AWAY: Duration = Duration::from_secs(10);
+/// Delay before restarting a member that exited: long enough to observe that the others keep
+/// serving.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// The log message of a member that begins to serve.
+/// The log message that signals a member's readiness.
 const READY: &str = "ready to serve client requests";
 
 /// The flags of `cored dev`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Number of members.
     pub members: usize,
     /// Directory for the members' data; `None` for a temporary one.
     pub data_dir: Option<PathBuf>,
 }
 
 impl Options {
-    /// Parses the arguments after `cored dev`. `None` if they are invalid.
+    /// Parses the arguments after `cored dev`. Returns `None` if they are invalid.
     #[must_use]
     pub fn read(arguments: &[String]) -> Option<Options> {
         let mut options = Options { members: 3, data_dir: None };
@@ -67,11 +65,9 @@ impl Options {
 }
 
 enum Event {
-    /// A member serves.
     Ready(usize),
-    /// A member has ended.
     Ended(usize),
-    /// A member that has ended is to be started again.
+    /// An exited member is due for a restart.
     Again(usize),
     /// This process received a signal: all members stop.
     Signal,
@@ -83,10 +79,7 @@ struct Member {
     process: Child,
 }
 
-/// Runs a cluster until a signal ends it. Must be called before the process starts threads.
-///
-/// # Errors
-/// A directory cannot be made, or a member cannot be started.
+/// Runs a cluster until a signal arrives. Must be called before the process starts any threads.
 pub fn run(options: &Options) -> io::Result<()> {
     signals::block();
     let path = match &options.data_dir {
@@ -94,7 +87,7 @@ pub fn run(options: &Options) -> io::Result<()> {
         None => Path::new(TEMPORARY).join(format!("cored-dev-{}", std::process::id())),
     };
     fs::create_dir_all(&path).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot make {}: {error}", path.display()))
+        io::Error::new(error.kind(), format!("cannot create {}: {error}", path.display()))
     })?;
     let ended = attend(options, &path);
     if options.data_dir.is_none() {
@@ -107,7 +100,7 @@ fn attend(options: &Options, path: &Path) -> io::Result<()> {
     let (events, received) = mpsc::channel();
     let signalled = events.clone();
     signals::watch(move |_| drop(signalled.send(Event::Signal)))?;
-    // With a given directory the ports are fixed, because the members' data has their URLs.
+    // A persistent data directory needs fixed ports, because the members' URLs are stored in it.
     let port = if options.data_dir.is_some() { fixed } else { free };
     let ports = (0..options.members).map(|at| {
         let first = if at == 0 { 2379 } else { (at as u16 + 1) * 10_000 + 2379 };
@@ -122,15 +115,15 @@ fn attend(options: &Options, path: &Path) -> io::Result<()> {
 
     let (mut running, mut waited_for) =
         (members.len(), (0..members.len()).collect::<BTreeSet<_>>());
-    let (mut is_told, mut stops) = (false, false);
+    let (mut has_greeted, mut stops) = (false, false);
     while running > 0 || !stops {
         match received.recv().expect("this function has a sender") {
             Event::Ready(at) => {
                 waited_for.remove(&at);
-                if waited_for.is_empty() && !is_told {
-                    is_told = true;
+                if waited_for.is_empty() && !has_greeted {
+                    has_greeted = true;
                     say(&greeting(&members, path, options.data_dir.is_some()));
-                } else if is_told {
+                } else if has_greeted {
                     say(&format!(
                         "{} serves again, process {}\n",
                         members[at].name,
@@ -143,19 +136,19 @@ fn attend(options: &Options, path: &Path) -> io::Result<()> {
                 let status = members[at].process.wait()?;
                 let name = members[at].name.clone();
                 if !stops {
-                    if !is_told {
+                    if !has_greeted {
                         end_all(&mut members, libc::SIGKILL);
                         let log = log(path, &name);
                         let what = format!("{name} cannot start ({status}); see {}", log.display());
                         return Err(io::Error::other(what));
                     }
                     say(&format!(
-                        "{name} has ended ({status}); it starts again in {} s\n",
-                        AWAY.as_secs()
+                        "{name} exited ({status}); restarting it in {} s\n",
+                        RESTART_DELAY.as_secs()
                     ));
                     let events = events.clone();
                     thread::spawn(move || {
-                        thread::sleep(AWAY);
+                        thread::sleep(RESTART_DELAY);
                         let _ = events.send(Event::Again(at));
                     });
                 }
@@ -180,10 +173,7 @@ fn free(port: u16) -> io::Result<u16> {
     Ok(listener.or_else(|_| TcpListener::bind(("127.0.0.1", 0)))?.local_addr()?.port())
 }
 
-/// Returns `port`.
-///
-/// # Errors
-/// It is in use.
+/// Returns `port`, or an error if it is in use.
 fn fixed(port: u16) -> io::Result<u16> {
     TcpListener::bind(("127.0.0.1", port)).map(|_| port).map_err(|error| {
         let holder = port::holder(port).map_or(String::new(), |holder| format!(" by {holder}"));
@@ -224,9 +214,10 @@ fn start(
         "--initial-cluster",
         cluster,
     ]);
-    // A process group of its own, so that Ctrl-C reaches only this process, which then stops the members.
+    // Use a separate process group, so that Ctrl-C reaches only this process, which then stops the
+    // members.
     command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    // SAFETY: only this system call runs between fork and exec. It takes no memory.
+    // SAFETY: only `prctl` runs between fork and exec, and it does not allocate.
     unsafe {
         command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) {
             0 => Ok(()),
@@ -256,24 +247,25 @@ fn end_all(members: &mut [Member], signal: libc::c_int) {
         if matches!(member.process.try_wait(), Ok(None))
             && let Ok(pid) = libc::pid_t::try_from(member.process.id())
         {
-            // SAFETY: the call takes no memory. The process was not waited for, so its id is still valid.
+            // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID is still
+            // valid.
             unsafe { libc::kill(pid, signal) };
         }
     }
 }
 
-fn greeting(members: &[Member], path: &Path, stays: bool) -> String {
+fn greeting(members: &[Member], path: &Path, is_persistent: bool) -> String {
     let mut text = format!("cored {VERSION}: a cluster of {}, for trying out\n\n", members.len());
     for Member { name, client, process, .. } in members {
         let url = format!("http://localhost:{client}");
         text += &format!("  {name}    {url:<24} process {}\n", process.id());
     }
-    let fate = if stays { "" } else { ", removed at the end" };
+    let fate = if is_persistent { "" } else { ", removed at the end" };
     text += &format!("  data  {}{fate}\n\n", path.display());
     let endpoints = members.iter().map(|member| format!("localhost:{}", member.client));
     let endpoints = endpoints.collect::<Vec<_>>().join(",");
     text += &format!("  export ETCDCTL_ENDPOINTS={endpoints}\n\n");
-    text + "ready to serve client requests; a member that you kill starts again, Ctrl-C ends all\n"
+    text + "ready to serve client requests; killed members are restarted, Ctrl-C stops all\n"
 }
 
 fn say(text: &str) {
@@ -286,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_read_or_refused() {
+    fn options_are_parsed_or_rejected() {
         let read = |text: &str| {
             let arguments: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
             Options::read(&arguments)

@@ -1,4 +1,4 @@
-//! Finds the first members of a new cluster in DNS or in another cluster (`--discovery-…`), before it starts.
+//! Discovers a new cluster's initial members through DNS or a discovery service (`--discovery-…`).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,39 +12,35 @@ use crate::dns;
 use crate::sizes::MESSAGE_BYTES_MAX;
 use crate::tls;
 
-/// Why the other members cannot be found. Where etcd has the same error, the text is etcd's.
+/// A discovery error. Those that also exist in etcd use etcd's wording.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// DNS does not have the records.
+    /// The SRV lookups failed.
     #[error("error setting up initial cluster: {}", .0.join("\n"))]
     Dns(Vec<String>),
-    /// None of the records is for a URL that this member advertises.
+    /// No SRV record matches a URL that this member advertises.
     #[error("error setting up initial cluster: cannot find local etcd member {0:?} in SRV records")]
     NotInDns(String),
-    /// The discovery service refuses the member.
+    /// The discovery service rejected this member.
     #[error(
         "failed to join discovery cluster ({0}). A token serves for one cluster: write its number of members, and \
          generate a new token for each cluster"
     )]
     Service(#[from] discovery::Error),
-    /// The files for TLS cannot be used.
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// The discovery service has members without valid URLs.
+    /// The discovery service returned invalid peer URLs.
     #[error("failed to join discovery cluster (discovery: invalid peer URL): {0}")]
     Urls(String),
 }
 
-/// The configuration with the members that were found as `--initial-cluster`.
-///
-/// # Errors
-/// [`Error`]
+/// Returns `config` with `initial_cluster` set to the discovered members.
 pub(super) fn find(config: &Config) -> Result<Cow<'_, Config>, Error> {
     match &config.discovery {
         Some(Discovery::Dns { domain, service_name }) => {
             in_dns(config, domain, service_name).map(Cow::Owned)
         }
-        // A member that joins an existing cluster asks one of its members.
+        // A member that joins an existing cluster gets the membership from that cluster instead.
         Some(Discovery::Service(service)) if !config.joins => {
             in_service(config, service).map(Cow::Owned)
         }
@@ -79,8 +75,8 @@ fn in_dns(config: &Config, domain: &str, service_name: &str) -> Result<Config, E
     Ok(Config { initial_cluster: cluster.into_iter().collect(), ..config.clone() })
 }
 
-/// Gives each target a name: that of this member, if it advertises a URL with the same address, or a number. The others
-/// publish their names when they run.
+/// Names each target: this member's name if the address matches an advertised URL, otherwise a
+/// number. The other members publish their real names once they run.
 fn named(
     config: &Config,
     scheme: &str,
@@ -88,7 +84,7 @@ fn named(
 ) -> Result<Vec<(String, Url)>, String> {
     let address = |host: &str, port| -> Result<SocketAddr, String> {
         let found = (host, port).to_socket_addrs().map_err(|error| format!("{host}: {error}"))?;
-        // As in etcd, an IPv4 address if there is one.
+        // As in etcd, prefer IPv4.
         let first = found.min_by_key(SocketAddr::is_ipv6);
         first.ok_or_else(|| format!("{host}: it has no address"))
     };
@@ -120,7 +116,7 @@ fn named(
 }
 
 fn in_service(config: &Config, service: &Service) -> Result<Config, Error> {
-    // As in etcd, the token of the service takes the place of --initial-cluster-token.
+    // As in etcd, the discovery token replaces --initial-cluster-token.
     let mut found = Config { cluster_token: service.token.clone(), ..config.clone() };
     let urls = config.advertise_peer_urls.iter().map(Url::to_string).collect::<Vec<_>>();
     let alone =
@@ -142,7 +138,7 @@ pub(super) fn settings(service: &Service) -> Result<Settings, tls::Error> {
         trusts_all: service.trusts_all,
         pair: service.pair.clone(),
     });
-    // Wrong files are reported at once.
+    // Report invalid TLS files early.
     tls.as_ref().map(tls::Files::read).transpose()?;
     let login = service.user.clone();
     Ok(Settings {

@@ -1,4 +1,4 @@
-//! Starts the thread of a core. Its executor runs the drive loop, the API and the front.
+//! Starts a core's thread, whose executor runs the drive loop, the API and the client front end.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -50,60 +50,58 @@ use crate::storage::disk_reserve::{DiskReserve, LogReserve};
 use crate::storage::logs;
 use crate::watch::HubConfig;
 
-/// A checkpoint is due when the versions that were written since the last one need the process's memory
-/// divided by this. Until it is ready, all versions in memory may need three times as much (see
+/// A checkpoint is due once the versions written since the last one occupy this fraction (1/n) of
+/// the process's memory. Until it completes, in-memory versions may grow to three times that (see
 /// `engine::checkpoint::write_limit`).
 const VERSIONS_SHARE: u64 = 8;
 
-/// While a key range moves to another core, one turn sends about this many bytes of keys and
-/// values.
+/// Approximate bytes of keys and values sent per turn during a range move.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// With more unsent bytes than this, the watchers of a stream lose their queues and read from the
-/// history.
+/// Limit on a watch stream's unsent bytes. Above it, the stream's watchers drop their queues and
+/// catch up from history.
 const WATCH_WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// When all watch responses of a core need more memory than this, the same happens to all streams
-/// with unsent bytes.
+/// Limit on all watch responses of a core. Above it, every stream with unsent bytes falls back to
+/// history.
 const WATCH_RESPONSES_BYTES_MAX: usize = 128 << 20;
 
 /// Approximate size of one read from the history for a watcher.
 const WATCH_HISTORY_BYTES: usize = 1 << 20;
 
-/// A member publishes its client URLs to the cluster. If that fails, it tries again after this
-/// time.
-const PUBLISH_AGAIN: Duration = Duration::from_millis(200);
+/// Retry interval for publishing this member's client URLs.
+const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Events for the main thread.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A core has begun to serve.
+    /// A core has started serving.
     Serves,
     /// The cluster has removed this member.
     Removed,
-    /// This other member has refused this one, because it has taken part with another data directory.
+    /// The given peer rejected this member, because it knows it under a different directory ID.
     Refused(u64),
-    /// This member cannot go on with its data.
+    /// This member's data is unusable.
     Failed(Failure),
-    /// This member was compared with the others, which it does before it accepts clients.
+    /// The result of the initial corruption check.
     Compared(Result<(), Failure>),
-    /// The checkpoint was replaced by that of another member, so this one must restart.
+    /// The checkpoint was replaced with a peer's, so this member must restart.
     Replaced(Replaced),
-    /// The process got this signal.
     Signal(&'static str),
-    /// A core has ended.
+    /// A core has exited.
     Ended(CoreId, Result<(), Failure>),
 }
 
 /// State and settings that all cores share.
 pub(super) struct Shared {
-    /// Whether this member is compared with the others before it accepts clients.
+    /// Whether to run the initial corruption check before accepting clients.
     pub compares_first: bool,
-    /// Whether the checkpoint has replaced a damaged one, and the alarm about that was not ended yet.
+    /// Whether the checkpoint replaced a corrupt one and the `CORRUPT` alarm still has to be
+    /// cleared.
     pub is_repaired: bool,
     pub clock: Clock,
     pub order: Arc<Order>,
-    /// Bytes of log above the newest checkpoint at the start.
+    /// Log bytes after the latest checkpoint, as of startup.
     pub log_bytes: u64,
     /// Memory that this process may use.
     pub memory_bytes: u64,
@@ -118,7 +116,7 @@ pub(super) struct Shared {
     pub io: IoMethods,
     pub issuer: Arc<Issuer>,
     pub passwords: Arc<Passwords>,
-    /// The cluster that this one follows.
+    /// The source cluster, if this is a standby.
     pub source: Option<Arc<follow::Source>>,
     pub config: Config,
 }
@@ -130,27 +128,23 @@ pub(super) struct CoreSetup {
     pub cpu: Option<usize>,
     /// The recovered state of the member.
     pub start: Start,
-    /// The newest checkpoint, which the shards read.
+    /// The latest checkpoint, which the shards read from.
     pub base: Option<Arc<Base>>,
     /// The recovered logs of its lanes, in ascending order.
     pub groups: Vec<(LaneId, LanePast)>,
     pub log: Log<DirectDisk>,
     pub retained: Retained,
     pub mesh: Mesh<CoreMessage>,
-    /// What the core needs for its connections to other members.
     pub links_setup: LinksSetup,
     pub incoming: Incoming,
-    /// Only for core 0, which decides when to make checkpoints.
+    /// Only for core 0, which schedules checkpoints.
     pub background: Option<Background>,
-    /// Only for core 0: the requests of the thread that follows another cluster.
+    /// Only for core 0: requests from the standby thread.
     pub asks: Option<follow::Asks>,
     pub reserve: DiskReserve,
 }
 
-/// Starts a core's thread. It sends [`Event::Ended`] when it ends.
-///
-/// # Errors
-/// The thread cannot be started.
+/// Spawns a core's thread, which sends [`Event::Ended`] when it exits.
 pub(super) fn start(
     shared: Arc<Shared>,
     setup: CoreSetup,
@@ -163,12 +157,12 @@ pub(super) fn start(
     };
     let main = move || {
         let live = live(&shared, setup, events.clone());
-        let ended = runtime::run(shared.io.sockets, cpu, shared.config.spin, live);
-        let ended = ended
+        let result = runtime::run(shared.io.sockets, cpu, shared.config.spin, live);
+        let result = result
             .map_err(failed("run an executor for"))
-            .and_then(|ended| ended.map_err(|source| Failure::Log { log: core.0, source }));
-        // The receiver is gone only when the process ends.
-        let _ = events.send(Event::Ended(core, ended));
+            .and_then(|result| result.map_err(|source| Failure::Log { log: core.0, source }));
+        // The receiver is only dropped when the process exits.
+        let _ = events.send(Event::Ended(core, result));
     };
     let thread = thread::Builder::new().name(format!("core-{}", core.0)).spawn(main);
     thread.map(drop).map_err(failed("start a thread for"))
@@ -200,8 +194,9 @@ async fn live(
             shutdown.note_front_closed(usize::from(core.0));
         });
     };
-    // A single member opens the front when it serves, which is soon. A member of a cluster opens it
-    // now, because it may have to wait for the others, and clients should get an error meanwhile.
+    // A single member starts accepting clients once it serves, which is soon. A cluster member
+    // accepts them right away: it may have to wait for its peers, and clients should get an error
+    // in the meantime.
     let is_alone = links.is_alone();
     let mut later = Some(open);
     if !is_alone {
@@ -214,7 +209,7 @@ async fn live(
     let ends = events.clone();
     let serves = move || {
         later.into_iter().for_each(|open| open());
-        // The receiver is gone only when the process ends.
+        // The receiver is only dropped when the process exits.
         let _ = events.send(Event::Serves);
     };
     core::drive(Parts {
@@ -237,13 +232,13 @@ async fn live(
         metrics,
         accepts_early: !is_alone,
         serves: Some(Box::new(serves)),
-        // The receiver is gone only when the process ends.
+        // The receiver is only dropped when the process exits.
         ends: Some(Box::new(move |event| drop(ends.send(event)))),
     })
     .await
 }
 
-/// The engine of a core, with its part of what the member has recovered.
+/// Creates a core's engine from its share of the recovered state.
 fn engine(
     shared: &Shared,
     core: CoreId,
@@ -304,7 +299,7 @@ fn front_config(
     }
 }
 
-/// The tasks of core 0. `background` is `None` if the member has no others.
+/// Spawns core 0's background tasks. `background` is `None` if the member has no peers.
 fn start_tasks(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
@@ -325,7 +320,7 @@ fn start_tasks(
         let (queue, shared, events) = (Rc::clone(queue), Arc::clone(shared), events.clone());
         runtime::spawn(async move {
             let compared = comparison::at_start(&queue, &shared).await;
-            // The receiver is gone only when the process ends.
+            // The receiver is only dropped when the process exits.
             let _ = events.send(Event::Compared(compared));
         });
     }
@@ -333,13 +328,13 @@ fn start_tasks(
 
 /// Publishes this member's name and client URLs to all members, as soon as there is a leader.
 async fn publish(queue: Rc<RequestQueue>, members: Arc<Members>) {
-    let own = members.own().expect("a member is in its own list").clone();
+    let own = members.own().expect("a member is in its own membership").clone();
     let member = pb::Member { peer_ur_ls: Vec::new(), is_learner: false, ..own };
     while let Err(error) = queue.ask(Permit::MEMBER, Request::Publish(member.clone())).await {
         if error == Error::Stopped {
             return;
         }
-        runtime::sleep(PUBLISH_AGAIN).await;
+        runtime::sleep(PUBLISH_RETRY_INTERVAL).await;
     }
 }
 
@@ -370,7 +365,7 @@ fn settings(shared: &Shared) -> Settings {
     }
 }
 
-/// Returns a function that makes the text of `/metrics`, with the counters of all cores.
+/// Returns a closure that renders `/metrics` for all cores.
 fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> String> {
     let (shared, queue) = (Arc::clone(shared), Rc::clone(queue));
     Box::new(move || {
@@ -395,7 +390,7 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
     })
 }
 
-/// Returns a function that makes the text of `/debug/vars`, in the form of Go's expvar.
+/// Returns a closure that renders `/debug/vars` in Go's expvar format.
 fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
     let shared = Arc::clone(shared);
     Box::new(move || {
@@ -417,7 +412,7 @@ fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
     })
 }
 
-/// Returns a function that counts the events of the front.
+/// Returns a closure that records front-end events in the metrics.
 fn count_events(core: Arc<metrics::Core>) -> Rc<dyn Fn(FrontEvent)> {
     Rc::new(move |event| match event {
         FrontEvent::Started { method } => core.durations.calls[method].started.add(1),

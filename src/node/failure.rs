@@ -1,5 +1,5 @@
-//! Errors that keep a member from starting or make it stop. Each kind has an exit code, so that a
-//! supervisor can tell a wrong flag from a broken disk. Codes are never reused.
+//! Fatal errors at startup or at run time. Each kind has its own exit code, so that a supervisor
+//! can tell a bad flag from a broken disk. Codes are never reused.
 
 use std::io;
 use std::panic;
@@ -17,59 +17,47 @@ use crate::lane::Contradiction;
 use crate::replay::RecoverError;
 use crate::tls;
 
-/// Why a member ended.
+/// Why a member exited.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// An error of the operating system that has no kind of its own.
+    /// An OS error without a more specific variant.
     #[error("{what}: {source}")]
     System {
         /// The operation that failed.
         what: String,
-        /// The error of the operating system.
         source: io::Error,
     },
-    /// io_uring is not available.
     #[error(
         "io_uring is not available: {source}. It needs Linux 5.11 or newer, sysctl \
          kernel.io_uring_disabled=0, and in a container a seccomp profile that allows \
          io_uring_setup, io_uring_enter and io_uring_register"
     )]
-    Uring {
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// A limit of the process is too small.
+    Uring { source: io::Error },
+    /// A resource limit is too low.
     #[error("{what} is {limit}, {needed} are needed: raise it with {remedy}")]
     Limit {
-        /// The name of the limit.
         what: &'static str,
-        /// Its value.
         limit: u64,
-        /// The value that is needed.
         needed: u64,
         /// How to raise the limit.
         remedy: &'static str,
     },
-    /// Another process has the port, or the address does not belong to this machine.
+    /// The port is in use, or the address is not local.
     #[error("cannot listen on {url}: {source}{}", user(.holder))]
     Listen {
-        /// The URL.
         url: String,
-        /// The process that has the port, if it is known.
+        /// The process that holds the port, if known.
         holder: Option<String>,
-        /// The error of the operating system.
         source: io::Error,
     },
-    /// A certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// The flags do not describe a valid cluster with this member.
+    /// The flags do not describe a valid cluster that contains this member.
     #[error(transparent)]
     Cluster(#[from] super::bootstrap::Error),
-    /// The cluster that `--follow` names cannot be copied.
+    /// The `--follow` source could not be copied.
     #[error("--follow: {0}")]
     Follow(Box<crate::follow::Error>),
-    /// The cluster has removed this member.
     #[error(
         "this member was removed from its cluster. To take part again it has to be added as a new member: move {path} \
          away, and see `etcdctl member add`"
@@ -78,77 +66,54 @@ pub enum Failure {
         /// The data directory.
         path: PathBuf,
     },
-    /// With the feature gate `InitialCorruptCheck`: the data of this member differs from that of others. As in etcd.
-    #[error("{member:x} found data inconsistency with peers.{advice}", advice = REPLACE)]
-    Inconsistent {
-        /// This member.
-        member: u64,
-    },
-    /// `--force-new-cluster`, and another member of the cluster runs.
+    /// The `InitialCorruptCheck` feature gate found that this member's data differs from its
+    /// peers', as in etcd.
+    #[error("{member:x} found data inconsistency with peers.{advice}", advice = REPLACE_ADVICE)]
+    Inconsistent { member: u64 },
+    /// `--force-new-cluster` was given while another member is still running.
     #[error(
-        "--force-new-cluster: member {member:016x} of the same cluster answers. Leave the flag out to go on with the \
-         others. Only if a majority of the members is lost for good, stop those that still run, and use the flag on one"
+        "--force-new-cluster: member {member:016x} of the same cluster is running. Omit the flag to continue with the \
+         others. Only if a majority of the members is permanently lost, stop those that still run, and use the flag on one"
     )]
-    OthersRun {
-        /// The member that answers.
-        member: u64,
-    },
-    /// Another member knows this one with another data directory.
+    OthersRun { member: u64 },
+    /// A peer knows this member under a different directory ID.
     #[error(
-        "member {by:016x} has refused this one, which has taken part in the cluster with another data directory than \
-         {path}. Entries that it has acknowledged there are missing here.{advice}", advice = REPLACE
+        "member {by:016x} rejected this member, which previously ran with a data directory other than \
+         {path}. Entries that it has acknowledged there are missing here.{advice}", advice = REPLACE_ADVICE
     )]
     Replaced {
-        /// The other member.
+        /// The peer that rejected this member.
         by: u64,
         /// The data directory.
         path: PathBuf,
     },
-    /// The leader counts on data that this member does not have.
-    #[error("{0}. {advice}", advice = after_contradiction(.0))]
+    /// The leader relies on data that this member does not have.
+    #[error("{0}. {advice}", advice = contradiction_advice(.0))]
     Contradiction(#[from] Contradiction),
-    /// A member of a cluster finds damage in its data directory.
-    #[error("{0}.{advice}", advice = REPLACE)]
+    /// Corruption on a cluster member, which can be fixed by replacing the member.
+    #[error("{0}.{advice}", advice = REPLACE_ADVICE)]
     Replaceable(Box<Failure>),
-    /// Another process has the data directory.
     #[error("{path} is locked by another process{}", holder(.pid))]
-    Locked {
-        /// The directory.
-        path: PathBuf,
-        /// The process id, if it is known.
-        pid: Option<u32>,
-    },
-    /// The data directory cannot be made, read or written.
+    Locked { path: PathBuf, pid: Option<u32> },
+    /// An I/O error in the data directory.
     #[error("{path}: {source}{}", remedy(is_full(.source)))]
-    Directory {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The directory is not a data directory of this member.
+    Directory { path: PathBuf, source: io::Error },
+    /// The directory is not this member's data directory.
     #[error("{path} is not a data directory of cored: {why}")]
-    NotOurs {
-        /// The directory.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// The directory has data of etcd that cannot be converted safely.
+    NotOurs { path: PathBuf, why: String },
+    /// The directory contains etcd data that cannot be converted safely.
     #[error(
         "{path} has data of etcd that cored cannot convert: {why}. Nothing was changed. To move the data: start etcd, stop \
          its clients, run `etcdctl snapshot save etcd.snap` once, and stop all members. Then run on each, with its own \
          name and URL: {commands}"
     )]
     Etcd {
-        /// The data directory.
         path: PathBuf,
-        /// The reason.
         why: String,
         /// Shell commands that restore the snapshot in its place.
         commands: String,
     },
-    /// Release 0.1 or 0.2 wrote the directory.
+    /// The directory was written by release 0.1 or 0.2.
     #[error(
         "{path} has data of cored 0.1 or 0.2, which this release cannot open. Nothing was changed. Start the old release \
          again, and move the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save FILE`, \
@@ -156,107 +121,73 @@ pub enum Failure {
          0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, \
          `coredctl follow take-over`. See \"Upgrades\" in docs/operations.md"
     )]
-    Preview {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// A newer release wrote the file.
-    #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = GO_BACK)]
-    NewerFormat {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-        /// The newest format that this release can read.
-        supported: u32,
-    },
-    /// A newer release wrote a record.
-    #[error("{what}.{advice}", advice = GO_BACK)]
+    Preview { path: PathBuf },
+    /// The file was written by a newer release.
+    #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
+    NewerFormat { path: PathBuf, found: u32, supported: u32 },
+    /// A log record was written by a newer release.
+    #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
     NewerRecord {
-        /// Where it is.
+        /// Describes the record and its location.
         what: String,
     },
-    /// The number of lanes is fixed when the data directory is made.
     #[error(
         "--lanes {asked} differs from the {found} lanes of {path}: the number is fixed when the \
-         data directory is made; leave the flag out"
+         data directory is created; omit the flag"
     )]
-    Lanes {
-        /// The directory.
-        path: PathBuf,
-        /// The value of the flag.
-        asked: u16,
-        /// The number of the directory.
-        found: u16,
-    },
-    /// A log that this member has written is missing.
+    Lanes { path: PathBuf, asked: u16, found: u16 },
     #[error("{path} lacks log {log}, which this member has written: is it the right --wal-dir?")]
     LogMissing {
-        /// The directory of the logs.
+        /// The WAL directory.
         path: PathBuf,
-        /// Number of the first missing log.
+        /// The ID of the first missing log.
         log: u16,
     },
-    /// The data directory is new, and the logs have records.
+    /// The data directory is new, but the WAL directory already contains records.
     #[error(
         "{path} has the logs of an earlier member with the same IDs, and the data directory is new. The earlier writes \
          would reappear: remove {path} if nobody needs them, or give another --wal-dir"
     )]
     EarlierLogs {
-        /// The directory of the logs.
+        /// The WAL directory.
         path: PathBuf,
     },
-    /// A log cannot be opened, or has failed.
+    /// A log could not be opened, or failed later.
     #[error("log {log}: {source}{}", remedy(.source.is_full()))]
-    Log {
-        /// Number of the log.
-        log: u16,
-        /// Why.
-        source: LogError,
-    },
-    /// A checkpoint is damaged, or parts of it are missing.
+    Log { log: u16, source: LogError },
+    /// A checkpoint is corrupt or incomplete.
     #[error("checkpoint {path}: {why}; the logs no longer hold what it holds")]
     Checkpoint {
-        /// Its manifest.
+        /// The manifest's path.
         path: PathBuf,
-        /// What is wrong.
         why: String,
     },
-    /// The keys of `--auth-token` cannot be used.
+    /// The `--auth-token` keys are invalid.
     #[error(transparent)]
     Token(#[from] jwt::Error),
-    /// The logs were read, but contradict each other.
     #[error("the logs contradict each other: {0}")]
     Recover(RecoverError),
-    /// A log holds records of lanes that the member does not have.
     #[error("log {log} holds records of lane {lane}, this member has {lanes} lanes")]
-    Lane {
-        /// The log.
-        log: u16,
-        /// The lane.
-        lane: u16,
-        /// Number of the member's lanes.
-        lanes: u16,
-    },
+    Lane { log: u16, lane: u16, lanes: u16 },
 }
 
-/// Advice for a member whose data the other members have, too.
-const REPLACE: &str = " If other members of the cluster run, replace this one: `etcdctl member remove`, `etcdctl member \
+/// Advice for a member whose data is replicated elsewhere.
+const REPLACE_ADVICE: &str = " If other members of the cluster run, replace this one: `etcdctl member remove`, `etcdctl member \
      add`, then start it with an empty data directory and --initial-cluster-state existing";
 
-/// What an operator can do about a contradiction.
-fn after_contradiction(contradiction: &Contradiction) -> String {
+/// Returns the operator advice for a contradiction.
+fn contradiction_advice(contradiction: &Contradiction) -> String {
     match contradiction {
-        // All members get the record of that epoch, so a new one would end in the same way.
+        // Every member receives that epoch's record, so a replacement would fail in the same way.
         Contradiction::Epoch { .. } => {
             "Keep a copy of all data directories, and restore the cluster from a backup".to_owned()
         }
-        _ => format!("Was its data directory replaced by an older copy?{REPLACE}"),
+        _ => format!("Was its data directory replaced by an older copy?{REPLACE_ADVICE}"),
     }
 }
 
-/// Advice for a member that is older than its data.
-const GO_BACK: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
+/// Advice for a binary that is older than its data.
+const DOWNGRADE_ADVICE: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
      downgrade enable`, see \"Upgrades\" in docs/operations.md";
 
 /// Advice for a full disk.
@@ -277,12 +208,11 @@ fn holder(pid: &Option<u32>) -> String {
 }
 
 impl Failure {
-    /// The copy of another cluster failed.
     pub(super) fn follow(error: crate::follow::Error) -> Failure {
         Failure::Follow(Box::new(error))
     }
 
-    /// Adds how to replace the member, if the data of a member of a cluster is damaged.
+    /// Adds advice on replacing the member, if this is corruption and the member has peers.
     #[must_use]
     pub(super) fn in_cluster(self, is_member: bool) -> Failure {
         match self.code() {
@@ -291,7 +221,7 @@ impl Failure {
         }
     }
 
-    /// The exit code of the process. 1 and 2 are for wrong flags, as in etcd.
+    /// The process exit code. 1 and 2 mean invalid flags, as in etcd.
     #[must_use]
     pub fn code(&self) -> u8 {
         match self {
@@ -328,29 +258,29 @@ impl Failure {
     }
 }
 
-/// The exit code if acknowledged data is damaged or missing.
+/// The exit code when acknowledged data is corrupt or missing.
 const DAMAGED: u8 = 19;
 
 /// The exit code after a panic.
-const DEFECT: i32 = 70;
+const PANIC_EXIT_CODE: i32 = 70;
 
-/// After a panic, the process ends within this time, also if nobody reads its output.
-const END_WITHIN: Duration = Duration::from_secs(2);
+/// After a panic the process exits within this time, even if its output is blocked.
+const PANIC_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// From now on a panic in any thread ends the process, after its message was written to standard
-/// error. Otherwise the member would continue without that thread and never answer. All
-/// acknowledged writes are durable.
+/// Installs a hook that exits the process when any thread panics, after printing the message.
+/// Otherwise the member would keep running without that thread and never respond. Acknowledged
+/// writes are already durable.
 pub fn end_at_panics() {
-    // SAFETY: the call takes no memory and ends the process at once.
-    let end = || unsafe { libc::_exit(DEFECT) };
+    // SAFETY: `_exit` takes no pointers and never returns.
+    let end = || unsafe { libc::_exit(PANIC_EXIT_CODE) };
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panicked| {
-        let end_late = move || {
-            thread::sleep(END_WITHIN);
+        let exit_later = move || {
+            thread::sleep(PANIC_EXIT_TIMEOUT);
             end()
         };
-        // Without this thread, the process ends when its output was read.
-        let _ = thread::Builder::new().name("exit".into()).spawn(end_late);
+        // If this thread fails to start, the process exits once its output has been read.
+        let _ = thread::Builder::new().name("exit".into()).spawn(exit_later);
         logging::finish();
         print(panicked);
         end()
@@ -394,18 +324,18 @@ mod tests {
                 std::future::pending::<()>().await;
             })
         });
-        // Without the hook this would wait for ever.
-        core.join().expect("no end").expect("an executor");
+        // Without the hook this would block forever.
+        core.join().expect("the process exits first").expect("an executor");
     }
 
     #[test]
-    fn a_panic_of_any_task_ends_the_process_with_its_message() {
-        let mut command = Command::new(std::env::current_exe().expect("a program"));
+    fn a_panic_in_any_task_exits_the_process_with_its_message() {
+        let mut command = Command::new(std::env::current_exe().expect("the test binary"));
         let test = "node::failure::tests::child_of_which_a_task_panics";
         let output = command.args(["--exact", test, "--nocapture"]).env(CHILD, "1").output();
         let output = output.expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(DEFECT), "{said}");
-        assert!(said.contains("a task has a defect"), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(PANIC_EXIT_CODE), "{stderr}");
+        assert!(stderr.contains("a task has a defect"), "{stderr}");
     }
 }

@@ -1,6 +1,6 @@
-//! `--follow`: a new cluster begins with the data of another one. The first member of `--initial-cluster` copies them from
-//! there, and the others copy its checkpoint, so all begin with the same revision. Then the member starts the thread that
-//! follows ([`follow`]).
+//! Startup of a standby (`--follow`). The first member in `--initial-cluster` copies the source's
+//! data, and the others copy that member's checkpoint, so all start at the same revision. Each
+//! member then starts the standby thread ([`follow`]).
 
 use std::sync::Arc;
 
@@ -9,35 +9,29 @@ use crate::config::Config;
 use crate::follow::{self, Asks, Source};
 use crate::storage::data_dir::read_identity;
 
-/// At the first start of the first member: makes its data directory.
-///
-/// # Errors
-/// [`Failure::Cluster`], [`Failure::Follow`], [`Failure::Tls`].
+/// Seeds the data directory from the source, if this is the first member's first startup.
 pub(super) fn copy(config: &Config) -> Result<(), Failure> {
     let Some(service) = config.follow.as_deref().filter(|_| !config.joins) else { return Ok(()) };
     let is_first = config.initial_cluster.first().is_some_and(|(name, _)| *name == config.name);
     if !is_first || config.data_dir.is_dir() && read_identity(&config.member_dir())?.is_some() {
         return Ok(());
     }
-    // Refuses a member that has taken part already, with another data directory.
+    // Rejects a member that has participated before with a different data directory.
     let (_, lanes_of_cluster) = bootstrap::begin(config)?;
     if lanes_of_cluster.is_some() {
-        // It was added again, and gets the data from the other members.
+        // The member was re-added, and gets its data from its peers.
         return Ok(());
     }
     let settings = discovery::settings(service)?;
     follow::copy(config, settings).map_err(Failure::follow)
 }
 
-/// Whether this member is new, and must copy the checkpoint of the first one.
+/// Returns whether this is a new standby member that must copy the first member's checkpoint.
 pub(super) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
     config.follow.is_some() && !config.joins && !has_data && config.initial_cluster.len() > 1
 }
 
-/// Starts the thread that follows.
-///
-/// # Errors
-/// [`Failure::Tls`], [`Failure::System`].
+/// Starts the standby thread if `--follow` is set.
 pub(super) fn start(
     config: &Config,
     cluster: u64,

@@ -1,4 +1,4 @@
-//! The text for a user who starts a member at a terminal: version, URLs, data directory, and a command to try.
+//! The startup banner on a terminal: version, URLs, data directory, and a command to try.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ use crate::config::{Config, ETCD_VERSION, Url, VERSION};
 use crate::storage::disk_reserve::RESERVE;
 use crate::storage::files::disk_bytes;
 
-/// The text that a terminal shows when the member begins to serve.
+/// Returns the banner, which is printed when the member starts serving.
 pub(super) fn text(config: &Config, io: IoMethods) -> String {
     let urls: Vec<String> = config.listen_client_urls.iter().map(Url::to_string).collect();
     let url = urls.first().map_or("", String::as_str);
@@ -42,7 +42,7 @@ pub(super) fn text(config: &Config, io: IoMethods) -> String {
     text
 }
 
-/// The flags that `coredctl` needs for TLS at the first URL.
+/// The TLS flags that `coredctl` needs for the first client URL.
 fn certificates(config: &Config) -> String {
     if !config.listen_client_urls.first().is_some_and(Url::is_secure) {
         return String::new();
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_have_the_unit_that_fits() {
+    fn sizes_use_the_largest_unit_that_fits() {
         let sizes = [0, 1023, 1536, 64 << 20, 2 << 30].map(size);
         assert_eq!(sizes, ["0 bytes", "1023 bytes", "1.5 KiB", "64 MiB", "2 GiB"]);
     }

@@ -1,4 +1,5 @@
-//! Chooses the I/O of a member, for sockets and for the logs: io_uring, or epoll and threads where it is not available.
+//! Chooses the I/O backends for sockets and logs: io_uring, or epoll and threads where it is
+//! unavailable.
 
 use cored_wal::disk::direct::Way;
 
@@ -7,7 +8,6 @@ use super::limits;
 use crate::config::Io;
 use crate::runtime::Driver;
 
-/// The I/O for sockets and for the logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IoMethods {
     pub sockets: Driver,
@@ -19,24 +19,22 @@ const THREADS: IoMethods = IoMethods { sockets: Driver::Epoll, log: Way::Threads
 const MIXED: IoMethods = IoMethods { sockets: Driver::Epoll, log: Way::Ring };
 
 impl IoMethods {
-    /// Chooses by `--io`, and logs the result.
-    ///
-    /// # Errors
-    /// [`Failure::Uring`] and [`Failure::Limit`], if `--io` requires io_uring and it is not available.
-    pub(crate) fn choose(asked: Io) -> Result<IoMethods, Failure> {
-        let (io, refused) = match asked {
+    /// Chooses according to `--io`, and logs the result. Fails if `--io` requires io_uring and it
+    /// is unavailable.
+    pub(crate) fn choose(requested: Io) -> Result<IoMethods, Failure> {
+        let (io, uring_error) = match requested {
             Io::Auto => IoMethods::best(),
             Io::Uring => limits::uring().map(|()| (URING, None))?,
             Io::Threads => (THREADS, None),
             Io::Mixed => limits::uring().map(|()| (MIXED, None))?,
         };
         let (sockets, logs) = io.names();
-        let why = refused.map(tracing::field::display);
+        let why = uring_error.map(tracing::field::display);
         tracing::info!(sockets, logs, why, "chose how to do I/O");
         Ok(io)
     }
 
-    /// The fastest that this machine allows. If that is not io_uring, the reason.
+    /// Returns the fastest backends available, and the reason if io_uring is not.
     pub(crate) fn best() -> (IoMethods, Option<Failure>) {
         match limits::uring() {
             Ok(()) => (URING, None),
@@ -44,7 +42,7 @@ impl IoMethods {
         }
     }
 
-    /// The names of both, for log and metrics.
+    /// The socket and log backend names, for logs and metrics.
     pub(crate) fn names(self) -> (&'static str, &'static str) {
         let sockets = match self.sockets {
             Driver::Uring => "io_uring",

@@ -1,12 +1,12 @@
-//! A new member of an existing cluster copies a checkpoint of the leader before it opens its logs and accepts clients.
-//! So it starts only once, and no client request is lost.
+//! A member that joins an existing cluster copies the leader's checkpoint before it opens its logs
+//! and accepts clients. This avoids a restart, which would drop client requests.
 //!
 //! ```text
-//! new member   asks each member whether it leads ─▶ copies the checkpoint ─▶ opens its logs ─▶ accepts clients
-//! leader       makes a checkpoint if necessary, and keeps the entries after it
+//! new member   finds the leader ─▶ copies the checkpoint ─▶ opens its logs ─▶ accepts clients
+//! leader       builds a checkpoint if necessary, and keeps the entries after it
 //! ```
 //!
-//! It waits as long as that takes. It has no vote yet, so the others do not wait for it.
+//! There is no timeout. The member cannot vote yet, so the cluster does not wait for it.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -20,17 +20,15 @@ use crate::config::tls::Tls;
 use crate::peer;
 use crate::storage::checkpoints::Checkpoints;
 
-/// The leader is expected to answer within this time. After it, the checkpoint of any member is good enough.
-const LEADER_WITHIN: Duration = Duration::from_secs(5);
+/// How long to insist on the leader's checkpoint. After that, any member's will do.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time between two rounds of requests, for example while the cluster elects a leader. It doubles after each round.
+/// Bounds of the exponential backoff between rounds, for example during an election.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// Copies a checkpoint of another member. `follows` is set if this is a founder of a cluster that follows another one.
-///
-/// # Errors
-/// [`Failure::Removed`] if this member is removed meanwhile.
+/// Copies a peer's checkpoint. `follows` is set for the initial members of a standby cluster. Fails
+/// with [`Failure::Removed`] if this member is removed in the meantime.
 pub(super) fn copy_checkpoint(
     checkpoints: &mut Checkpoints,
     (peers, tls): (&peer::Checkpoints, &Tls),
@@ -42,13 +40,16 @@ pub(super) fn copy_checkpoint(
     let mut last_errors = BTreeMap::new();
     while members.own().is_some() {
         for member in members.others() {
-            // A cluster that follows another one has no leader yet, so any member will do.
-            let must_lead = !follows && began.elapsed() < LEADER_WITHIN;
+            // A new standby cluster has no leader yet, so any member will do.
+            let must_lead = !follows && began.elapsed() < LEADER_TIMEOUT;
             let from = format!("{:016x}", member.id);
-            let asked = peers.ask(member.id, &member.peer_ur_ls, &Needs::default(), must_lead);
-            let copied = asked.map_err(|error| error.to_string()).and_then(|found| {
+            let response = peers.ask(member.id, &member.peer_ur_ls, &Needs::default(), must_lead);
+            let copied = response.map_err(|error| error.to_string()).and_then(|found| {
                 let Some(mut socket) = found else { return Ok(None) };
-                tracing::info!(from, "this member is new; copying the checkpoint of another one");
+                tracing::info!(
+                    from,
+                    "this member is new; copying the checkpoint of another member"
+                );
                 checkpoints.receive(&mut socket).map(Some).map_err(|error| error.to_string())
             });
             match copied {
@@ -71,7 +72,7 @@ pub(super) fn copy_checkpoint(
     Err(Failure::Removed { path: config.data_dir.clone() })
 }
 
-/// Asks the other members for a newer membership: they can be replaced while this one waits.
+/// Refreshes the membership from the peers, which may be replaced while this member waits.
 fn update(members: &mut Members, tls: &Tls) {
     let found = members.others().filter_map(|member| peer::ask(&member.peer_ur_ls, tls).ok());
     let lists = found.filter(|it| it.cluster_id == members.cluster_id).map(|it| it.configuration);

@@ -1,5 +1,5 @@
-//! Checks the limits of machine and process before a member starts: io_uring, locked memory, descriptors, CPUs. The
-//! executors would fail later, with errors that are harder to understand.
+//! Checks machine and process limits at startup: io_uring, locked memory, file descriptors and
+//! CPUs. Otherwise the executors would fail later with more obscure errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,13 +8,14 @@ use super::failure::Failure;
 use crate::runtime::MEMLOCK_BYTES;
 use crate::storage::logs;
 
-/// Descriptors that a core needs besides connections: rings, eventfds, listeners, the first segments of its log.
+/// Descriptors that a core needs besides connections: rings, eventfds, listeners, the first
+/// segments of its log.
 const FILES_PER_CORE: u64 = 32;
 
 /// Descriptors that the process needs besides those of its cores.
 const FILES: u64 = 64;
 
-/// Properties of the machine, for the log.
+/// Machine properties that are logged at startup.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Machine {
     /// Name and release of the kernel.
@@ -27,29 +28,29 @@ pub(super) struct Machine {
 #[must_use]
 pub fn cpus() -> Vec<usize> {
     // SAFETY: all zeros is an empty set, and the call writes at most its size.
-    let (set, answer) = unsafe {
+    let (set, status) = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
-        let answer = libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set);
-        (set, answer)
+        let status = libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set);
+        (set, status)
     };
-    // SAFETY: the set is initialised and the number within its size.
+    // SAFETY: the set is initialised, and `cpu` is within its bounds.
     let has = |cpu: usize| unsafe { libc::CPU_ISSET(cpu, &set) };
     let bits = 8 * size_of::<libc::cpu_set_t>();
-    let cpus: Vec<usize> = (0..bits).filter(|cpu| answer == 0 && has(*cpu)).collect();
+    let cpus: Vec<usize> = (0..bits).filter(|cpu| status == 0 && has(*cpu)).collect();
     if cpus.is_empty() { vec![0] } else { cpus }
 }
 
-/// The CPU for each core. Cores are pinned only if they use all CPUs that this process may run on. Otherwise, several
-/// processes on a machine would all use the same CPUs, and none the others.
+/// Assigns a CPU to each core. Cores are only pinned if they use every CPU available to the
+/// process; otherwise several processes on one machine would crowd onto the same CPUs.
 pub(super) fn places(cores: u16, cpus: &[usize]) -> Vec<Option<usize>> {
     let is_pinned = usize::from(cores) == cpus.len();
     (0..usize::from(cores)).map(|core| cpus.get(core).copied().filter(|_| is_pinned)).collect()
 }
 
-/// The memory that this process may use: the machine's, or the limit of its cgroups if that is less.
+/// The memory available to this process: physical memory or the cgroup limit, whichever is less.
 #[must_use]
 pub(crate) fn memory_bytes() -> u64 {
-    // SAFETY: it takes numbers and returns numbers.
+    // SAFETY: `sysconf` takes no pointers.
     let (pages, size) =
         unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
     let machine = u64::try_from(pages).and_then(|pages| Ok(pages * u64::try_from(size)?));
@@ -57,8 +58,9 @@ pub(crate) fn memory_bytes() -> u64 {
     machine.unwrap_or(u64::MAX).min(group_bytes(read))
 }
 
-/// The smallest memory limit of the process's cgroups, of version 1 or 2; `u64::MAX` without one. All parent groups are
-/// tried, because in a container the path may be the host's, of which only the root is visible.
+/// The lowest memory limit among the process's cgroups (v1 or v2), or `u64::MAX` if there is none.
+/// All ancestors are tried, because inside a container the path may be the host's, with only the
+/// root visible.
 fn group_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let mut least = u64::MAX;
@@ -82,10 +84,7 @@ fn group_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
     least
 }
 
-/// Raises the limit on descriptors as far as allowed, and checks that it is enough for `cores`.
-///
-/// # Errors
-/// [`Failure::Limit`].
+/// Raises the file descriptor limit to its maximum, and checks that it suffices for `cores`.
 pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
     let nofile = raise(libc::RLIMIT_NOFILE);
     let needed = FILES + FILES_PER_CORE * u64::from(cores);
@@ -100,9 +99,10 @@ pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
     Ok(Machine { kernel: kernel(), nofile })
 }
 
-/// The number of connections that clients may have. Other members use up to `peer_files` descriptors, and each segment
-/// of the logs one. The logs can have about twice `logs_bytes`, after which a checkpoint is made. If the limit is low,
-/// half of it is for clients. With a large checkpoint the logs need more: then connections are closed for them.
+/// The maximum number of client connections. Peers use up to `peer_files` descriptors, and each log
+/// segment uses one. A checkpoint is triggered at `logs_bytes`, and the logs can grow to about
+/// twice that. If the descriptor limit is low, clients get half of it. With a large checkpoint the
+/// logs need more, and client connections are closed to make room.
 pub(super) fn client_connections(
     machine: &Machine,
     cores: u16,
@@ -115,13 +115,10 @@ pub(super) fn client_connections(
     usize::try_from(connections).unwrap_or(usize::MAX)
 }
 
-/// Checks whether this process can use io_uring, and raises the limit on locked memory as far as allowed.
-///
-/// # Errors
-/// [`Failure::Uring`], [`Failure::Limit`].
+/// Checks that io_uring is usable, and raises the locked-memory limit to its maximum.
 pub(crate) fn uring() -> Result<(), Failure> {
     probe_uring().map_err(|source| Failure::Uring { source })?;
-    // glommio reads the CPUs of the machine there, and panics without it.
+    // glommio reads the CPU list from this file, and panics if it is missing.
     if !Path::new("/sys/devices/system/cpu/online").exists() {
         let source = io::Error::new(io::ErrorKind::NotFound, "/sys is not mounted");
         return Err(Failure::Uring { source });
@@ -138,14 +135,14 @@ pub(crate) fn uring() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Allows or forbids transparent huge pages for this process. Returns the previous setting.
+/// Enables or disables transparent huge pages for this process. Returns the previous setting.
 ///
-/// They are forbidden while a start reads the logs. Many huge pages would be used only in part, which took up to a
-/// fifth more memory. And in a virtual machine that returns free memory to its host, it took three times as long to
-/// get huge pages back as small ones.
+/// They are disabled during log replay. Many would be only partly used, which cost up to 20% more
+/// memory. And in a VM that returns free memory to its host, getting huge pages back took three
+/// times as long as small ones.
 pub(super) fn allow_huge_pages(allowed: bool) -> bool {
     let disabled = libc::c_ulong::from(!allowed);
-    // SAFETY: the calls take numbers only. If the kernel refuses them, nothing changes.
+    // SAFETY: these calls take only integers. If they fail, nothing changes.
     unsafe {
         let before = libc::prctl(libc::PR_GET_THP_DISABLE, 0_u64, 0_u64, 0_u64, 0_u64);
         libc::prctl(libc::PR_SET_THP_DISABLE, disabled, 0_u64, 0_u64, 0_u64);
@@ -153,11 +150,11 @@ pub(super) fn allow_huge_pages(allowed: bool) -> bool {
     }
 }
 
-/// Makes and closes a ring, to check that io_uring has the features of Linux 5.11.
+/// Creates and closes a ring to check for the io_uring features of Linux 5.11.
 fn probe_uring() -> io::Result<()> {
     /// Exists since Linux 5.11.
     const FEATURE_EXT_ARG: u32 = 1 << 8;
-    // `struct io_uring_params`: 30 numbers of 32 bits. The sixth has the feature flags.
+    // `struct io_uring_params` is 30 `u32`s. The sixth holds the feature flags.
     let mut params = [0_u32; 30];
     // SAFETY: the kernel reads and writes exactly that structure, which outlives the call.
     let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 1, params.as_mut_ptr()) };
@@ -179,7 +176,7 @@ fn raise(resource: libc::__rlimit_resource_t) -> u64 {
     unsafe { libc::getrlimit(resource, &raw mut limit) };
     if limit.rlim_cur < limit.rlim_max {
         let wanted = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-        // SAFETY: it reads `wanted`, which outlives the call. A refusal leaves the old limit.
+        // SAFETY: it reads `wanted`, which outlives the call. On failure the old limit stays.
         if unsafe { libc::setrlimit(resource, &raw const wanted) } == 0 {
             limit = wanted;
         }
@@ -231,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limit_of_all_groups_counts() {
+    fn the_lowest_cgroup_limit_applies() {
         let limit = |files: &[(&str, &str)]| {
             group_bytes(|path| {
                 let found = files.iter().find(|(name, _)| Path::new(name) == path);
@@ -254,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_descriptors_are_told_with_the_remedy() {
+    fn a_low_descriptor_limit_is_reported_with_a_remedy() {
         let failure = check(u16::MAX).expect_err("nobody has two million descriptors");
         assert_eq!(failure.code(), 11);
         assert!(failure.to_string().contains("ulimit"), "{failure}");

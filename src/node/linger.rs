@@ -1,9 +1,9 @@
-//! Blocks a core for a short time while its only client prepares the next request.
+//! Briefly blocks an idle core on its only client's socket, in anticipation of the next request.
 //!
-//! A client that got an answer often sends its next request within a few dozen microseconds. To park and to wake the
-//! executor takes about ten system calls; to block in `ppoll` for the client's socket takes one. Messages of other
-//! cores end the wait. Everything else on this core has to wait, so the time is short, and after waits without
-//! success the next chances are skipped.
+//! A client often sends its next request within a few dozen microseconds of a response. Parking and
+//! waking the executor takes about ten system calls; blocking in `ppoll` on the socket takes one.
+//! Messages from other cores interrupt the wait. Everything else on the core is delayed, so the
+//! wait is short and backs off when it times out.
 
 use std::cell::Cell;
 use std::os::fd::RawFd;
@@ -14,29 +14,29 @@ use super::mesh::Ear;
 use super::wakeup::Ended;
 use crate::api::request_queue::RequestQueue;
 
-/// Longest wait.
+/// Maximum duration of one wait.
 const LINGER: Duration = Duration::from_micros(100);
 
-/// If the executor has not polled its rings for this time, there is no wait, so that it can do so. Timers and new
-/// connections are delayed by little more than this.
-const VISIT_AFTER: Duration = Duration::from_millis(1);
+/// No wait starts if the executor has not polled its rings for this long. This bounds the delay for
+/// timers and new connections.
+const RING_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Each wait in vain doubles the number of chances that are skipped next, up to this number.
-const LEFT_OUT_MAX: u32 = 64;
+/// Cap on the backoff: each timeout doubles the number of waits that are skipped next.
+const SKIPS_MAX: u32 = 64;
 
-/// Decides whether a core waits for its client, and does it.
+/// A core's lingering state.
 pub(super) struct Linger<M> {
     ear: Ear<M>,
     queue: Rc<RequestQueue>,
     at_most: Duration,
     visit_after: Duration,
-    /// The drive loop waits for input, and no write or answer is pending.
+    /// The drive loop is waiting for input, with no write or response pending.
     idle: Cell<bool>,
-    /// When the executor last polled its rings, as far as known.
+    /// When the executor was last known to poll its rings.
     visited: Cell<Instant>,
-    /// Chances that are still to be skipped.
+    /// Remaining waits to skip.
     left_out: Cell<u32>,
-    /// Chances to skip after the next wait without success.
+    /// Waits to skip after the next timeout.
     next_left_out: Cell<u32>,
 }
 
@@ -46,7 +46,7 @@ impl<M> Linger<M> {
             ear,
             queue,
             at_most: LINGER,
-            visit_after: VISIT_AFTER,
+            visit_after: RING_POLL_INTERVAL,
             idle: Cell::new(false),
             visited: Cell::new(Instant::now()),
             left_out: Cell::new(0),
@@ -54,8 +54,8 @@ impl<M> Linger<M> {
         }
     }
 
-    /// Waits until `fd` can be read, and returns whether it can. Returns `false` at once if the core has anything
-    /// else to do.
+    /// Waits briefly for `fd` to become readable, and returns whether it did. Returns `false`
+    /// immediately if the core has other work.
     pub(super) fn wait_for(&self, fd: RawFd) -> bool {
         if !self.idle.get() || !self.queue.is_quiet() {
             return false;
@@ -78,19 +78,18 @@ impl<M> Linger<M> {
             Ended::TimedOut => {
                 let next = self.next_left_out.get();
                 self.left_out.set(next);
-                self.next_left_out.set(LEFT_OUT_MAX.min(2 * next));
+                self.next_left_out.set(SKIPS_MAX.min(2 * next));
             }
         }
         self.visits();
         false
     }
 
-    /// Sets whether the drive loop waits for input and nothing is pending.
     pub(super) fn set_idle(&self, idle: bool) {
         self.idle.set(idle);
     }
 
-    /// Records that the executor polls its rings now.
+    /// Records that the executor is polling its rings.
     pub(super) fn visits(&self) {
         self.visited.set(Instant::now());
     }
@@ -107,7 +106,7 @@ mod tests {
     use crate::node::mesh::Mesh;
     use crate::request::Request;
 
-    /// For an idle core whose executor never has to poll its rings.
+    /// Creates a `Linger` for an idle core whose executor never needs to poll its rings.
     fn linger(at_most: Duration) -> Linger<()> {
         let mesh = Mesh::new(1, |_| 0).remove(0);
         let (visit_after, idle) = (Duration::MAX, Cell::new(true));
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_in_vain_leave_more_and_more_chances_out() {
+    fn timeouts_back_off_exponentially() {
         let linger = linger(Duration::from_micros(10));
         let (mut client, socket) = UnixStream::pair().expect("a socket");
         let fd = socket.as_raw_fd();
@@ -126,15 +125,15 @@ mod tests {
         assert_eq!([(); 3].map(try_once), [false, true, true]);
         socket.set_nonblocking(true).expect("a socket");
         std::io::Read::read(&mut &socket, &mut [0; 8]).expect("one byte");
-        assert!(!try_once(()), "without success, after one with success");
-        // One chance is skipped, the next wait fails again, so two chances are skipped.
+        assert!(!try_once(()), "a timeout after a successful wait");
+        // One wait is skipped and the next times out again, so two are skipped.
         assert!(![(); 2].map(try_once).contains(&true));
         client.write_all(b"x").expect("sent");
         assert_eq!([(); 3].map(try_once), [false, false, true]);
     }
 
     #[test]
-    fn the_executor_comes_to_its_rings_however_busy_the_client_is() {
+    fn a_busy_client_cannot_starve_the_executor() {
         let linger = Linger { visit_after: Duration::ZERO, ..linger(LINGER) };
         let (mut client, socket) = UnixStream::pair().expect("a socket");
         client.write_all(b"x").expect("sent");
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_asked_is_not_made_to_wait_for_the_next() {
+    fn a_core_with_pending_work_does_not_linger() {
         let linger = linger(LINGER);
         let (mut client, socket) = UnixStream::pair().expect("a socket");
         client.write_all(b"x").expect("sent");
@@ -151,11 +150,11 @@ mod tests {
         let stream = linger.queue.watch(0);
         assert!(!linger.wait_for(fd), "a watcher");
         drop(stream);
-        assert!(!linger.wait_for(fd), "its end is not taken yet");
+        assert!(!linger.wait_for(fd), "its close is still queued");
         drop(linger.queue.take());
         assert!(linger.wait_for(fd));
         linger.set_idle(false);
-        assert!(!linger.wait_for(fd), "a write may be under way");
+        assert!(!linger.wait_for(fd), "a write may be in flight");
         linger.set_idle(true);
         linger.queue.tell(Request::LeaseLeases);
         assert!(!linger.wait_for(fd), "a request");

@@ -1,4 +1,4 @@
-//! Opens the sockets for clients and for other members, and makes their TLS settings.
+//! Opens the client and peer listeners, and builds their TLS settings.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -15,10 +15,10 @@ use crate::peer;
 use crate::storage::data_dir::DataDirectory;
 use crate::tls::{self, Server};
 
-/// The backlog of the standard library. [`Listener`] enlarges it for clients.
+/// The standard library's default backlog. [`Listener`] raises it for clients.
 const BACKLOG: i32 = 128;
 
-/// Listens on all URLs for clients. Two URLs that differ only in `http` and `https` share a socket.
+/// Listens on all client URLs. URLs that differ only in `http` and `https` share a socket.
 pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
     let apart = !config.listen_client_http_urls.is_empty();
     let main = if apart { Offer::Grpc } else { Offer::All };
@@ -53,15 +53,16 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
     Ok(listeners)
 }
 
-/// Listens for other members. `tls` is for `https://` URLs. If the port of the default URL is in
-/// use, a single member starts without it. Unix sockets are skipped, unless a member of a cluster has no other URL.
+/// Listens on the peer URLs, using `tls` for `https://` ones. A single member starts without a peer
+/// listener if the default port is in use. Unix sockets are skipped, unless they are a cluster
+/// member's only URLs.
 pub(super) fn listen_for_members(
     config: &Config,
     tls: &Tls,
     data_dir: &DataDirectory,
 ) -> Result<Vec<peer::Listener>, Failure> {
     let is_alone = data_dir.was_created_single();
-    // After `--force-new-cluster`, the list has only this member.
+    // After `--force-new-cluster`, the membership contains only this member.
     let may_skip = data_dir.identity().configuration.members.len() <= 1
         || !config.listen_peer_urls.iter().all(Url::is_local);
     let listen = |url: &Url| {
@@ -87,8 +88,8 @@ pub(super) fn listen_for_members(
     }
 }
 
-/// Listens on `address` as Go does: `0.0.0.0` and `[::]` both mean every address of both families, whatever
-/// `net.ipv6.bindv6only` says. On a host without IPv6 they mean every IPv4 address.
+/// Listens on `address` as Go does: `0.0.0.0` and `[::]` both mean every address of both families,
+/// whatever `net.ipv6.bindv6only` says. On a host without IPv6 they mean every IPv4 address.
 fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let listen = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -115,9 +116,9 @@ fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     }
 }
 
-/// The TLS settings for connections between members. With `--peer-auto-tls` the member makes its
-/// own certificate at the first start. No authority has signed it, so the flags that say which
-/// certificates are accepted are ignored then, as in etcd.
+/// Builds the peer TLS settings. With `--peer-auto-tls` the member generates a self-signed
+/// certificate on first startup, and the flags that restrict accepted certificates are ignored, as
+/// in etcd.
 pub(super) fn peer_tls(config: &Config) -> Result<Tls, Failure> {
     let given = config.peer_tls.clone();
     let tls = if given.auto && given.pair.is_none() {
@@ -135,15 +136,16 @@ pub(super) fn peer_tls(config: &Config) -> Result<Tls, Failure> {
         Tls { auto: false, ..given }
     };
     if config.listen_peer_urls.iter().any(Url::is_secure) {
-        // Read the files now, so that a member with unusable ones does not start. They are read
-        // again for each connection.
+        // Read the files now so that invalid ones fail at startup. They are re-read for each
+        // connection.
         tls::member(&tls)?;
     }
     Ok(tls)
 }
 
-/// Loads the certificates that the flags name, and writes nothing. It must precede the conversion of etcd's directory:
-/// otherwise a key that only etcd accepts would leave a directory on which neither server starts.
+/// Validates the configured certificates without writing anything. Must run before an etcd
+/// directory is converted: otherwise a key that only etcd accepts would leave a directory that
+/// neither server can start from.
 pub(super) fn check_certificates(config: &Config) -> Result<(), Failure> {
     if config.client_tls.pair.is_some() {
         tls(config)?;
@@ -161,13 +163,13 @@ fn failed(url: &Url, source: io::Error) -> Failure {
     Failure::Listen { url: url.to_string(), holder, source }
 }
 
-/// The directory with the certificate of `--auto-tls`, as in etcd.
+/// The directory of the `--auto-tls` certificate, as in etcd.
 pub(super) fn own_certificates(config: &Config) -> PathBuf {
     config.data_dir.join("fixtures/client")
 }
 
-/// The TLS settings of the listeners; `None` if none has TLS. With `--auto-tls` the certificate is
-/// made at the first start.
+/// Builds the client listeners' TLS settings, or `None` if none uses TLS. With `--auto-tls` the
+/// certificate is generated on first startup.
 pub(super) fn tls(config: &Config) -> Result<Option<Server>, Failure> {
     let lists =
         [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];

@@ -1,7 +1,7 @@
-//! Notes what the requests of a core do, for `/metrics`, `/debug/hot` and `/debug/slow`.
+//! Tracks a core's request load for `/metrics`, `/debug/hot` and `/debug/slow`.
 //!
-//! Puts and ranges should not become slower by that. So only a sample of the requests is counted by key, and what is
-//! known of single requests is written down once for each turn.
+//! To keep puts and ranges fast, only a sample of requests is counted by key, and request progress
+//! is recorded once per turn.
 
 use std::sync::PoisonError;
 use std::time::Instant;
@@ -17,32 +17,31 @@ use crate::order::Order;
 use crate::request::Request;
 use crate::watch::WatchInput;
 
-/// Operations that are counted by key in a second, approximately. Each costs about half a microsecond.
+/// Target number of sampled operations per second. Each costs about half a microsecond.
 const SAMPLES: u64 = 1000;
 
-/// However high the load is, at least one of so many requests is counted.
-const EVERY_MAX: u32 = 1 << 20;
+/// Upper bound on the sampling interval.
+const SAMPLE_INTERVAL_MAX: u32 = 1 << 20;
 
-/// Time between two choices of the sample's size.
+/// How often the sampling interval is recomputed.
 const ADAPT_MS: u64 = 1000;
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct Load {
-    /// One of so many requests is counted by key.
+    /// The sampling interval: on average, one in this many requests is counted by key.
     every: u32,
-    /// Requests until the next one that is counted.
+    /// Requests to skip before the next sample.
     left: u32,
-    /// Operations that were counted since `every` has changed or was chosen.
+    /// Operations sampled since `every` was last set.
     counted: u64,
     /// All operations since `adapted_ms`, estimated from the sample.
     operations: u64,
     adapted_ms: u64,
-    /// The state of a generator of pseudo-random numbers (xorshift).
+    /// The xorshift PRNG state.
     random: u32,
     /// The number of the last request that the core has taken.
     taken: u64,
-    /// Turns with records for the log.
+    /// Number of turns that appended to the log.
     logged: u64,
 }
 
@@ -87,8 +86,8 @@ impl Load {
         }
     }
 
-    /// Counts a request by its keys, and chooses the next one. Clients can send requests in a fixed order, so the
-    /// distance to the next one is random.
+    /// Counts a request by key and picks the next one to sample. The gap is random, because clients
+    /// may send requests in a fixed pattern.
     fn sample(&mut self, metrics: &metrics::Core, request: &Request) {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 17;
@@ -98,30 +97,31 @@ impl Load {
         let counted = count_keys(&mut hot, request, f64::from(self.every));
         self.counted += counted;
         self.operations += counted * u64::from(self.every);
-        // There are suddenly more requests than in the last second.
+        // The request rate has jumped since the last second.
         if self.counted > 2 * SAMPLES {
-            (self.every, self.counted) = ((2 * self.every).min(EVERY_MAX), 0);
+            (self.every, self.counted) = ((2 * self.every).min(SAMPLE_INTERVAL_MAX), 0);
         }
     }
 
-    /// To be called in every turn that has a tick. Chooses the size of the sample, so that the work for it has a bound.
+    /// Recomputes the sampling interval, which bounds the cost of sampling. Call on every tick.
     pub(super) fn adapt(&mut self, metrics: &metrics::Core, now_ms: u64) {
         if now_ms < self.adapted_ms + ADAPT_MS {
             return;
         }
         metrics.hot.lock().unwrap_or_else(PoisonError::into_inner).fade(Instant::now());
         let wanted = u32::try_from(self.operations / SAMPLES).unwrap_or(u32::MAX);
-        self.every = wanted.clamp(1, EVERY_MAX);
+        self.every = wanted.clamp(1, SAMPLE_INTERVAL_MAX);
         self.left = self.left.min(2 * self.every);
         (self.counted, self.operations, self.adapted_ms) = (0, 0, now_ms);
     }
 
-    /// A turn had records for the log.
+    /// Records a turn that appended to the log.
     pub(super) fn logged(&mut self) {
         self.logged += 1;
     }
 
-    /// Notes how far the core has come in a turn. The records of `unpersisted` turns are not durable yet.
+    /// Records the core's progress after a turn. The last `unpersisted` logged turns are not
+    /// durable yet.
     pub(super) fn note_turn(
         &self,
         metrics: &metrics::Core,
@@ -150,7 +150,7 @@ fn count_keys(hot: &mut Hot, request: &Request, weight: f64) -> u64 {
         Request::DeleteRange(delete) => {
             hot.count(&delete.key, &delete.range_end, Access::Write, weight);
         }
-        // Which branch will be executed is not known yet. Usually the second one only reads, or is empty.
+        // The branch is not known yet. The failure branch is usually empty or read-only.
         Request::Txn(txn) => return count_operations(hot, &txn.success, weight),
         _ => return 0,
     }
@@ -180,7 +180,7 @@ fn count_operations(hot: &mut Hot, operations: &[pb::RequestOp], weight: f64) ->
     count
 }
 
-/// Whether this is a read of `/health`, `/livez` or `/readyz`.
+/// Returns whether this is the read issued by `/health`, `/livez` or `/readyz`.
 fn is_probe(range: &pb::RangeRequest) -> bool {
     range.keys_only && range.limit == 1 && range.key == b"\0"[..] && range.range_end.is_empty()
 }
@@ -210,7 +210,8 @@ mod tests {
                 let key = if number % 4 == 0 { "busy" } else { "busier" };
                 load.count(&metrics, &input(number, Request::Put(put(key))));
             }
-            // In the first second the sample became smaller three times, later it has the right size at once.
+            // The interval doubles three times in the first second, and is right from the start of
+            // each later one.
             let expected = if second == 0 { 8..9 } else { 17..24 };
             assert!(expected.contains(&load.every), "{second}: {load:?}");
             assert!((17_000..23_000).contains(&load.operations), "{second}: {load:?}");
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_of_transactions_count_and_probes_do_not() {
+    fn transaction_operations_are_counted_and_probes_are_not() {
         let hot = Mutex::new(Hot::default());
         let nested = pb::TxnRequest {
             success: vec![pb::RequestOp { request: Some(Op::RequestPut(put("a"))) }],

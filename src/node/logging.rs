@@ -1,15 +1,16 @@
-//! Writes the events of `tracing` as log lines in etcd's format (JSON or console), to standard error, standard output
-//! or files.
+//! Writes `tracing` events as log lines in etcd's format (JSON or console), to standard error,
+//! standard output or files.
 //!
 //! ```text
 //! {"level":"info","ts":"2026-11-24T15:27:49.136753Z","caller":"node/mod.rs:139","msg":"…","key":…}
 //! 2026-11-24T15:27:49.136753Z<tab>info<tab>node/mod.rs:139<tab>…<tab>{"key": …}
 //! ```
 //!
-//! On a terminal, unless a flag sets the format, only warnings and errors are written: `warning: … (key: …)`.
+//! On a terminal, unless a flag sets the format, only warnings and errors are written:
+//! `warning: … (key: …)`.
 //!
-//! Nothing waits for the log: each output has its own thread and a limited queue. Lines that
-//! repeat are held back.
+//! Logging never blocks: each output has its own thread and a bounded queue. Repeated lines are
+//! rate-limited.
 
 mod output;
 mod repeats;
@@ -35,16 +36,12 @@ use output::{Output, Writer};
 use repeats::{INTERVAL_MS, Repeats};
 use rotation::RotatingFile;
 
-/// The log of this process.
 static LOG: OnceLock<Arc<Log>> = OnceLock::new();
 
-/// How long the end of the process waits for somebody to read the last lines.
-const FINISH_WITHIN: Duration = Duration::from_secs(1);
+/// How long to wait at exit for the last lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sets up logging for the whole process.
-///
-/// # Errors
-/// A file cannot be opened, the operating system refuses a thread, or logging was set up before.
+/// Sets up logging for the process. Fails if it is already set up.
 pub fn start(config: &LogConfig) -> io::Result<()> {
     let log = Arc::new(Log::open(config)?);
     let repeating = Arc::clone(&log);
@@ -54,7 +51,7 @@ pub fn start(config: &LogConfig) -> io::Result<()> {
     LOG.set(log).map_err(|_| io::ErrorKind::AlreadyExists.into())
 }
 
-/// Writes `text` to standard error. Waits for that only if logging was not set up.
+/// Writes `text` to standard error. Only blocks if logging has not been set up.
 pub fn say(text: &str) {
     match LOG.get() {
         Some(log) => log.stderr.add(text, true),
@@ -63,11 +60,11 @@ pub fn say(text: &str) {
     }
 }
 
-/// Waits until everything is written, but not for long. Must be called before the process ends.
+/// Flushes all outputs, with a short timeout. Must be called before the process exits.
 pub fn finish() {
     if let Some(log) = LOG.get() {
         log.write_held(true);
-        let until = Instant::now() + FINISH_WITHIN;
+        let until = Instant::now() + FLUSH_TIMEOUT;
         log.outputs.iter().chain([&log.stderr]).for_each(|output| output.finish(until));
     }
 }
@@ -97,7 +94,6 @@ fn append_to(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
-/// The format of the lines.
 #[derive(Clone, Copy)]
 enum Form {
     Json,
@@ -109,10 +105,10 @@ struct Log {
     level: config::Level,
     form: Form,
     outputs: Vec<Output>,
-    /// Standard error, also if the log goes elsewhere.
+    /// Standard error, even if the log goes elsewhere.
     stderr: Output,
     repeats: Mutex<Repeats>,
-    /// A line was held back.
+    /// Notified when a line is held back.
     has_held: Condvar,
     began: Instant,
 }
@@ -158,13 +154,13 @@ impl Log {
         self.outputs.iter().for_each(|output| output.add(&text, is_error));
     }
 
-    /// Writes the lines that were held back long enough; with `all` also the others.
+    /// Writes the held-back lines that are due, or all of them if `all`.
     fn write_held(&self, all: bool) {
         let due = self.repeats().due(self.now_ms(), all);
         due.iter().for_each(|line| self.write(line));
     }
 
-    /// Runs on a thread of its own, until the process ends.
+    /// Periodically writes held-back lines. Runs on its own thread until the process exits.
     fn log_held(&self) {
         loop {
             let waited = self.has_held.wait_while(self.repeats(), |repeats| !repeats.has_held());
@@ -187,7 +183,7 @@ struct Lines(Arc<Log>);
 
 impl<S: Subscriber> Layer<S> for Lines {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        // Of other crates, only warnings and errors are logged.
+        // From other crates, log only warnings and errors.
         let ours = metadata.target().starts_with("cored");
         level(metadata.level()) >= self.0.level && (ours || *metadata.level() <= Level::WARN)
     }
@@ -212,11 +208,10 @@ fn level(level: &Level) -> config::Level {
 /// Directory, file and line of the event, in the form of zap (etcd's logger).
 fn caller(metadata: &Metadata<'_>) -> String {
     let file = metadata.file().unwrap_or("?");
-    let folder = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
-    format!("{}:{}", &file[folder..], metadata.line().unwrap_or(0))
+    let directory = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
+    format!("{}:{}", &file[directory..], metadata.line().unwrap_or(0))
 }
 
-/// A line of the log.
 struct Line {
     level: config::Level,
     since_1970_us: u64,
@@ -241,19 +236,19 @@ impl Line {
         let value = value.into();
         match (field.name(), value) {
             ("message", Value::String(text)) => self.message = text,
-            // etcd's keys have dashes, which Rust's names cannot have.
+            // etcd's field names use dashes, which Rust identifiers cannot contain.
             (name, value) => drop(self.fields.insert(name.replace('_', "-"), value)),
         }
     }
 
-    /// Adds the number of lines that were left out before this one.
+    /// Records how many lines were dropped before this one.
     fn left_out(&mut self, count: u64) {
         if count > 0 {
             self.fields.insert("left-out".to_owned(), count.into());
         }
     }
 
-    /// Lines of the same kind have the same message, and name the same member.
+    /// The rate-limiting key: the message and the member it names.
     fn kind(&self) -> String {
         let member = self.fields.get("member").and_then(Value::as_str).unwrap_or_default();
         format!("{}\0{member}", self.message)
@@ -304,7 +299,7 @@ impl Line {
         line
     }
 
-    /// The message, with line ends replaced by spaces.
+    /// The message on a single line.
     fn message(&self) -> String {
         self.message.replace(['\n', '\r', '\t'], " ")
     }
@@ -358,8 +353,8 @@ pub fn timestamp(since_1970_us: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{us:06}Z")
 }
 
-/// Year, month and day of a day number, counted from 1970-01-01. Years begin in March here, so that the leap day is the
-/// last day of a year. 400 years have 146,097 days.
+/// Converts days since 1970-01-01 to year, month and day. Internally years start in March, so that
+/// the leap day comes last. 400 years have 146,097 days.
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
@@ -419,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn events_reach_every_output_from_their_level_on() {
+    fn events_at_or_above_the_level_reach_every_output() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = |name: &str| directory.path().join(name).display().to_string();
         let config = LogConfig {
@@ -428,7 +423,7 @@ mod tests {
             format: LogFormat::Json,
             rotation: None,
         };
-        let log = Arc::new(Log::open(&config).expect("files can be made"));
+        let log = Arc::new(Log::open(&config).expect("files can be created"));
         let subscriber = tracing_subscriber::registry().with(Lines(Arc::clone(&log)));
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!("too quiet");
@@ -446,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn an_output_that_can_not_be_opened_is_named() {
+    fn an_open_error_names_the_output() {
         let outputs = vec!["/no/such/directory/log".to_owned()];
         let opened = Log::open(&LogConfig { outputs, ..LogConfig::default() });
         assert!(opened.is_err_and(|error| error.to_string().contains("/no/such/directory")));

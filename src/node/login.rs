@@ -1,4 +1,5 @@
-//! Sets up logins for all cores of a member: the issuer of tokens, and the threads that hash passwords.
+//! Sets up the authentication state that all cores share: the token issuer and the password-hashing
+//! threads.
 
 use std::sync::Arc;
 use std::thread;
@@ -10,12 +11,12 @@ use crate::api::sessions::Sessions;
 use crate::api::tokens::Issuer;
 use crate::config::{AuthToken, Config};
 
-/// Niceness of the hashing threads. Requests of clients that are logged in have priority, but many clients wait no
-/// longer than five seconds for a login. With twelve busy processes on each CPU it takes 0.8 s; with a niceness of 10,
-/// it took 3 s.
+/// Niceness of the hashing threads. Requests from authenticated clients have priority, but many
+/// clients time out authentication after five seconds. With twelve busy processes per CPU it takes
+/// 0.8 s; at niceness 10 it took 3 s.
 const NICENESS: i32 = 5;
 
-/// There is one hashing thread for this many cores.
+/// Cores per hashing thread.
 const CORES_PER_THREAD: u16 = 4;
 
 pub(super) fn issuer(config: &Config) -> Result<Issuer, Failure> {
@@ -26,14 +27,14 @@ pub(super) fn issuer(config: &Config) -> Result<Issuer, Failure> {
     })
 }
 
-/// Starts the threads that hash passwords. They end with the process.
+/// Starts the hashing threads, which run until the process exits.
 pub(super) fn start_hashing(config: &Config) -> Result<Arc<Passwords>, Failure> {
     let passwords = Arc::new(Passwords::new(config.bcrypt_cost));
     for number in 0..config.cores.div_ceil(CORES_PER_THREAD) {
         let passwords = Arc::clone(&passwords);
         let work = move || {
-            // SAFETY: the call takes no memory. On Linux it changes the calling thread only. If it fails, the cores are
-            // slower while passwords are hashed.
+            // SAFETY: `setpriority` takes no pointers. On Linux it affects only the calling thread.
+            // If it fails, hashing merely slows the cores down.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
             passwords.work()
         };

@@ -1,17 +1,17 @@
-//! Messages between cores: each core has a queue and a way to be woken. The queues have no limit of their own, because
-//! what fills them is limited where it begins:
+//! Message passing between cores: each core has a queue and a waker. The queues are unbounded,
+//! because every source of messages is bounded:
 //!
-//! - Requests of clients by `IN_FLIGHT_MAX` of each core's request queue. A request causes a limited number of messages,
-//!   and each of these one answer.
-//! - Committed entries by what the lanes may keep in memory: the messages share the entries with them.
-//! - Events of watches by the turns: each core takes all its messages in each turn, and then limits what its watchers
-//!   may leave unread.
-//! - Messages of other members, which a core has received for another one, by [`PASSED_BYTES_MAX`]: while so many wait,
-//!   no core reads from the members ([`Mesh::may_pass`]). Usually they arrive on the core that they are for.
+//! - Client requests, by `IN_FLIGHT_MAX` per core. A request causes a bounded number of messages,
+//!   each with one reply.
+//! - Committed entries, by the lanes' memory limit: messages share the entries with the lanes.
+//! - Watch events, by turns: each core drains its queue every turn, then limits what its watchers
+//!   leave unread.
+//! - Peer messages that one core forwards to another, by [`FORWARDED_BYTES_MAX`]: at that limit no
+//!   core reads from peers ([`Mesh::may_pass`]). Most arrive on the right core directly.
 //!
-//! Order: messages from one core to another arrive in the order in which they were sent. [`Mesh::send`] puts each
-//! message in its queue before the next one, also if their receivers differ. So a receiver that reads the watermark
-//! first, and then takes *all* messages, has every message that was sent before this watermark was published (R11).
+//! Ordering: messages between two cores are FIFO. [`Mesh::send`] also enqueues messages in order
+//! across different receivers. So a receiver that reads the watermark and then takes *all* messages
+//! has every message sent before that watermark was published (R11).
 
 use std::os::fd::RawFd;
 use std::sync::Arc;
@@ -25,26 +25,26 @@ use concurrent_queue::ConcurrentQueue;
 use super::wakeup::{Ended, Wakeup};
 use crate::keys::CoreId;
 
-/// With this much memory for messages of other members in the queues of all cores, no more are read.
-const PASSED_BYTES_MAX: usize = 64 << 20;
+/// Limit on queued peer messages across all cores. At the limit, reading from peers pauses.
+const FORWARDED_BYTES_MAX: usize = 64 << 20;
 
-/// Consecutive messages of one turn, from one core to another.
-struct Parcel<M> {
+/// A batch of consecutive messages from one core to another, sent in one turn.
+struct Batch<M> {
     from: CoreId,
     messages: Vec<M>,
-    /// The memory of those messages that come from other members.
+    /// Size of the peer messages among them.
     passed_bytes: usize,
 }
 
 /// The receiving side of a core. Aligned to its own cache lines, because all cores write to it.
 #[repr(align(128))]
-struct Post<M> {
-    queue: ConcurrentQueue<Parcel<M>>,
-    /// The core should run a turn without a message, for instance because the watermark has reached a revision that
-    /// it waits for.
+struct Inbox<M> {
+    queue: ConcurrentQueue<Batch<M>>,
+    /// Requests a turn without a message, for example because the watermark has reached a revision
+    /// that the core waits for.
     poked: AtomicBool,
     waker: AtomicWaker,
-    /// The core blocks in [`Ear::wait_for`], where its waker has no effect.
+    /// The core is blocked in [`Ear::wait_for`], where its waker has no effect.
     listens: AtomicBool,
     wakeup: Wakeup,
 }
@@ -52,36 +52,36 @@ struct Post<M> {
 /// One core's end of the mesh.
 pub(super) struct Mesh<M> {
     core: CoreId,
-    posts: Arc<[Post<M>]>,
+    posts: Arc<[Inbox<M>]>,
     /// The sum of `passed_bytes` of all parcels in all queues.
     passed_bytes: Arc<AtomicUsize>,
-    /// The memory of a message, if it comes from another member; otherwise 0.
+    /// Returns a peer message's size, and 0 for other messages.
     weigh: fn(&M) -> usize,
-    /// Cores that have got messages in this call of [`Mesh::send`]. Kept to reuse its memory.
+    /// Cores to wake at the end of [`Mesh::send`]. A field only to reuse its allocation.
     reached: Vec<CoreId>,
 }
 
 /// Wakes cores from other threads.
-pub(super) struct Bell<M>(Arc<[Post<M>]>);
+pub(super) struct Bell<M>(Arc<[Inbox<M>]>);
 
-/// Lets a core block until a socket can be read or a message arrives.
+/// Lets a core block until a socket is readable or a message arrives.
 pub(super) struct Ear<M> {
     core: CoreId,
-    posts: Arc<[Post<M>]>,
+    posts: Arc<[Inbox<M>]>,
 }
 
 impl<M> Mesh<M> {
-    /// Connects `cores` cores. Returns one end for each. `weigh` returns the memory of messages that come from other
-    /// members, and 0 for all others.
+    /// Connects `cores` cores and returns one end for each. `weigh` returns a peer message's size,
+    /// and 0 for other messages.
     pub(super) fn new(cores: u16, weigh: fn(&M) -> usize) -> Vec<Mesh<M>> {
-        let post = |_| Post {
+        let post = |_| Inbox {
             queue: ConcurrentQueue::unbounded(),
             poked: AtomicBool::new(false),
             waker: AtomicWaker::new(),
             listens: AtomicBool::new(false),
             wakeup: Wakeup::new(),
         };
-        let posts: Arc<[Post<M>]> = (0..cores).map(post).collect();
+        let posts: Arc<[Inbox<M>]> = (0..cores).map(post).collect();
         let passed_bytes = Arc::new(AtomicUsize::new(0));
         let end = |core| Mesh {
             core: CoreId(core),
@@ -93,7 +93,7 @@ impl<M> Mesh<M> {
         (0..cores).map(end).collect()
     }
 
-    /// A handle for threads that are no core.
+    /// Returns a handle for waking the cores from other threads.
     pub(super) fn bell(&self) -> Bell<M> {
         Bell(Arc::clone(&self.posts))
     }
@@ -103,7 +103,7 @@ impl<M> Mesh<M> {
         let mut messages = messages.drain(..).peekable();
         while let Some((to, first)) = messages.next() {
             let passed_bytes = (self.weigh)(&first);
-            let mut parcel = Parcel { from: self.core, messages: vec![first], passed_bytes };
+            let mut parcel = Batch { from: self.core, messages: vec![first], passed_bytes };
             while let Some((_, next)) = messages.next_if(|(next, _)| *next == to) {
                 parcel.passed_bytes += (self.weigh)(&next);
                 parcel.messages.push(next);
@@ -130,7 +130,6 @@ impl<M> Mesh<M> {
         post.wake();
     }
 
-    /// A handle with which this core can block for messages.
     pub(super) fn ear(&self) -> Ear<M> {
         Ear { core: self.core, posts: Arc::clone(&self.posts) }
     }
@@ -140,7 +139,7 @@ impl<M> Mesh<M> {
         let post = self.post(self.core);
         post.poked.store(false, Ordering::SeqCst);
         let mut passed_bytes = 0;
-        // Not until the queue is empty: that might never happen if other cores send faster than this one takes.
+        // Do not loop until the queue is empty: other cores may send faster than this one receives.
         for _ in 0..post.queue.len() {
             let Ok(parcel) = post.queue.pop() else { break };
             passed_bytes += parcel.passed_bytes;
@@ -148,42 +147,43 @@ impl<M> Mesh<M> {
         }
         if passed_bytes > 0 {
             let before = self.passed_bytes.fetch_sub(passed_bytes, Ordering::SeqCst);
-            if before >= PASSED_BYTES_MAX {
+            if before >= FORWARDED_BYTES_MAX {
                 (0..self.posts.len()).for_each(|core| self.poke(CoreId(core as u16)));
             }
         }
     }
 
-    /// Whether a core may read messages of other members, of which some are for other cores. When this becomes true
-    /// again, all cores run a turn.
+    /// Returns whether cores may read from peers, which can add forwarded messages. When this
+    /// becomes true again, all cores run a turn.
     pub(super) fn may_pass(&self) -> bool {
-        self.passed_bytes.load(Ordering::SeqCst) < PASSED_BYTES_MAX
+        self.passed_bytes.load(Ordering::SeqCst) < FORWARDED_BYTES_MAX
     }
 
-    /// Ready if this core has messages or should run a turn. Otherwise `waker` is woken when that is so.
+    /// Ready if this core has messages or was poked. Otherwise registers `waker`.
     pub(super) fn poll_arrived(&self, waker: &Waker) -> Poll<()> {
         let post = self.post(self.core);
-        if post.has_something() {
+        if post.has_work() {
             return Poll::Ready(());
         }
         post.waker.register(waker);
-        // A message that arrived before the registration has not woken this waker.
-        if post.has_something() { Poll::Ready(()) } else { Poll::Pending }
+        // Check again: a message that arrived before the registration did not wake this waker.
+        if post.has_work() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn post(&self, core: CoreId) -> &Post<M> {
+    fn post(&self, core: CoreId) -> &Inbox<M> {
         &self.posts[usize::from(core.0)]
     }
 }
 
-impl<M> Post<M> {
-    fn has_something(&self) -> bool {
+impl<M> Inbox<M> {
+    fn has_work(&self) -> bool {
         !self.queue.is_empty() || self.poked.load(Ordering::SeqCst)
     }
 
     fn wake(&self) {
         self.waker.wake();
-        // With the fence in `Ear::wait_for`: either the receiver sees the message, or this core sees `listens`.
+        // Pairs with the fence in `Ear::wait_for`: either the receiver sees the message, or the
+        // sender sees `listens`.
         fence(Ordering::SeqCst);
         if self.listens.load(Ordering::SeqCst) {
             self.wakeup.wake();
@@ -192,12 +192,12 @@ impl<M> Post<M> {
 }
 
 impl<M> Ear<M> {
-    /// Blocks until `fd` can be read or a message arrives, for `at_most`.
+    /// Blocks until `fd` is readable, a message arrives, or `at_most` elapses.
     pub(super) fn wait_for(&self, fd: RawFd, at_most: Duration) -> Ended {
         let post = &self.posts[usize::from(self.core.0)];
         post.listens.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
-        let ended = match post.has_something() {
+        let ended = match post.has_work() {
             true => Ended::Woken,
             false => post.wakeup.wait_for(fd, at_most),
         };
@@ -215,9 +215,9 @@ impl<M> Bell<M> {
         }
     }
 
-    /// Whether `core` has messages that it has not taken.
+    /// Returns whether `core` has pending messages or was poked.
     pub(super) fn is_waiting(&self, core: usize) -> bool {
-        self.0[core].has_something()
+        self.0[core].has_work()
     }
 }
 
@@ -248,58 +248,58 @@ mod tests {
 
     #[test]
     fn messages_arrive_in_order_and_only_where_they_were_sent() {
-        let mut ends = Mesh::new(3, |_| 0);
+        let mut meshes = Mesh::new(3, |_| 0);
         let mut messages = vec![(CoreId(1), 1), (CoreId(1), 2), (CoreId(2), 3), (CoreId(1), 4)];
-        ends[0].send(&mut messages);
-        ends[2].send(&mut vec![(CoreId(1), 5)]);
+        meshes[0].send(&mut messages);
+        meshes[2].send(&mut vec![(CoreId(1), 5)]);
         assert!(messages.is_empty());
-        assert_eq!(taken(&ends[1]), [(0, 1), (0, 2), (0, 4), (2, 5)]);
-        assert_eq!(taken(&ends[2]), [(0, 3)]);
-        assert_eq!(taken(&ends[0]), []);
+        assert_eq!(taken(&meshes[1]), [(0, 1), (0, 2), (0, 4), (2, 5)]);
+        assert_eq!(taken(&meshes[2]), [(0, 3)]);
+        assert_eq!(taken(&meshes[0]), []);
     }
 
     #[test]
-    fn whoever_sleeps_is_woken_once_by_a_turn_and_by_a_poke() {
-        let mut ends: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
+    fn a_sleeping_core_is_woken_once_per_send_or_poke() {
+        let mut meshes: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
-        assert!(ends[1].poll_arrived(&waker).is_pending());
-        ends[0].send(&mut vec![(CoreId(1), 1), (CoreId(0), 2), (CoreId(1), 3)]);
+        assert!(meshes[1].poll_arrived(&waker).is_pending());
+        meshes[0].send(&mut vec![(CoreId(1), 1), (CoreId(0), 2), (CoreId(1), 3)]);
         assert_eq!(count.0.load(Ordering::SeqCst), 1);
-        assert!(ends[1].poll_arrived(&waker).is_ready());
-        assert_eq!(taken(&ends[1]), [(0, 1), (0, 3)]);
-        assert!(ends[1].poll_arrived(&waker).is_pending());
-        ends[0].poke(CoreId(1));
+        assert!(meshes[1].poll_arrived(&waker).is_ready());
+        assert_eq!(taken(&meshes[1]), [(0, 1), (0, 3)]);
+        assert!(meshes[1].poll_arrived(&waker).is_pending());
+        meshes[0].poke(CoreId(1));
         assert_eq!(count.0.load(Ordering::SeqCst), 2);
-        assert!(ends[1].poll_arrived(&waker).is_ready(), "a poke wants a turn");
-        assert_eq!(taken(&ends[1]), []);
-        assert!(ends[1].poll_arrived(&waker).is_pending(), "and only one");
+        assert!(meshes[1].poll_arrived(&waker).is_ready(), "a poke wants a turn");
+        assert_eq!(taken(&meshes[1]), []);
+        assert!(meshes[1].poll_arrived(&waker).is_pending(), "and only one");
     }
 
     #[test]
-    fn when_many_messages_of_members_wait_no_more_are_read() {
-        let mut ends = Mesh::new(2, |bytes: &usize| *bytes);
+    fn queued_peer_messages_apply_backpressure() {
+        let mut meshes = Mesh::new(2, |bytes: &usize| *bytes);
         let waker = Waker::from(Arc::new(Count::default()));
-        ends[0].send(&mut vec![(CoreId(1), PASSED_BYTES_MAX - 1), (CoreId(1), 0)]);
-        assert!(ends[0].may_pass());
-        ends[0].send(&mut vec![(CoreId(0), 0), (CoreId(1), 1)]);
-        ends[0].take(|_, _| {});
-        assert!(!ends[0].may_pass() && !ends[1].may_pass());
-        assert!(ends[0].poll_arrived(&waker).is_pending());
-        ends[1].take(|_, _| {});
-        assert!(ends[0].may_pass());
-        assert!(ends[0].poll_arrived(&waker).is_ready(), "it reads again");
+        meshes[0].send(&mut vec![(CoreId(1), FORWARDED_BYTES_MAX - 1), (CoreId(1), 0)]);
+        assert!(meshes[0].may_pass());
+        meshes[0].send(&mut vec![(CoreId(0), 0), (CoreId(1), 1)]);
+        meshes[0].take(|_, _| {});
+        assert!(!meshes[0].may_pass() && !meshes[1].may_pass());
+        assert!(meshes[0].poll_arrived(&waker).is_pending());
+        meshes[1].take(|_, _| {});
+        assert!(meshes[0].may_pass());
+        assert!(meshes[0].poll_arrived(&waker).is_ready(), "it reads again");
     }
 
     #[test]
-    fn whoever_waits_in_place_hears_messages_pokes_and_the_bell() {
+    fn a_blocked_core_is_woken_by_messages_pokes_and_other_threads() {
         const LONG: Duration = Duration::from_secs(60);
         let (client, socket) = UnixStream::pair().expect("a socket");
         let fd = socket.as_raw_fd();
-        let mut ends: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
-        let (mut other, mine) = (ends.pop().expect("two"), ends.pop().expect("two"));
+        let mut meshes: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
+        let (mut other, mine) = (meshes.pop().expect("two"), meshes.pop().expect("two"));
         let (ear, bell) = (mine.ear(), mine.bell());
-        let listens = |posts: &[Post<u64>]| posts[0].listens.load(Ordering::SeqCst);
+        let listens = |posts: &[Inbox<u64>]| posts[0].listens.load(Ordering::SeqCst);
         let began = Instant::now();
         for call in 0..300 {
             std::thread::scope(|scope| {
@@ -315,26 +315,26 @@ mod tests {
                         _ => bell.ring(),
                     }
                 });
-                while !mine.posts[0].has_something() {
+                while !mine.posts[0].has_work() {
                     assert_eq!(ear.wait_for(fd, LONG), Ended::Woken);
                 }
             });
             taken(&mine);
         }
-        assert!(began.elapsed() < LONG, "a call was not heard");
+        assert!(began.elapsed() < LONG, "a wake-up was lost");
         drop(client);
         while ear.wait_for(fd, LONG) != Ended::Readable {
-            assert!(began.elapsed() < LONG, "a socket that was closed is to be read");
+            assert!(began.elapsed() < LONG, "a closed socket is readable");
         }
     }
 
     #[test]
-    fn what_precedes_a_published_number_is_there_when_the_number_is_seen() {
+    fn messages_sent_before_a_published_number_are_visible_with_it() {
         const ROUNDS: u64 = 20_000;
-        let mut ends: Vec<Mesh<u64>> = Mesh::new(3, |_| 0);
-        let receiver = ends.remove(0);
+        let mut meshes: Vec<Mesh<u64>> = Mesh::new(3, |_| 0);
+        let receiver = meshes.remove(0);
         let published: Arc<[AtomicU64; 2]> = Arc::default();
-        let senders: Vec<_> = ends
+        let senders: Vec<_> = meshes
             .into_iter()
             .enumerate()
             .map(|(at, mut end)| {
@@ -347,15 +347,15 @@ mod tests {
                 })
             })
             .collect();
-        let mut newest = [0, 0];
-        while newest != [ROUNDS; 2] {
+        let mut latest = [0, 0];
+        while latest != [ROUNDS; 2] {
             let seen = [0, 1].map(|at| published[at].load(Ordering::SeqCst));
             receiver.take(|from, n| {
                 let at = usize::from(from.0) - 1;
-                assert_eq!(n, newest[at] + 1);
-                newest[at] = n;
+                assert_eq!(n, latest[at] + 1);
+                latest[at] = n;
             });
-            assert!(newest[0] >= seen[0] && newest[1] >= seen[1], "{newest:?} behind {seen:?}");
+            assert!(latest[0] >= seen[0] && latest[1] >= seen[1], "{latest:?} behind {seen:?}");
             std::thread::yield_now();
         }
         senders.into_iter().for_each(|sender| sender.join().expect("a sender failed"));

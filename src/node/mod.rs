@@ -1,24 +1,24 @@
-//! Runs a member: checks the machine, opens the data directory, reads the logs, starts an executor
-//! on each core, serves clients, and stops in order. Only this module connects all parts of the
-//! server.
+//! Runs a member: checks the machine, opens the data directory, replays the logs, starts an
+//! executor per core, serves clients, and shuts down gracefully. This is the only module that wires
+//! all parts of the server together.
 //!
 //! ```text
-//! run            the main thread: starts everything, then waits for signals and for cores that end
-//! executor       the thread of a core              core        the drive loop of a core
-//! mesh           messages between cores            shutdown    the stages in which cores stop
-//! linger         blocks for a single client        wakeup      interrupts that
-//! watchdog       wakes executors that sleep although tasks can run
-//! stored         reads the checkpoint and the logs joining     copies the checkpoint of the leader first
-//! bootstrap      the members of a new cluster      discovery   finds them in DNS or another cluster
-//! listen         listening sockets, certificates   limits      requirements of the machine
+//! run            the main thread: starts everything, then waits for signals and for cores to exit
+//! executor       a core's thread                   core        a core's drive loop
+//! mesh           messages between cores            shutdown    the stages of a graceful shutdown
+//! linger         blocks on a lone client's socket  wakeup      interrupts that wait
+//! watchdog       wakes executors that sleep while tasks are runnable
+//! stored         loads the checkpoint and logs     joining     copies the leader's checkpoint first
+//! bootstrap      the initial membership            discovery   finds it in DNS or another cluster
+//! listen         listening sockets, certificates   limits      resource limits
 //! io_methods     io_uring, or epoll and threads    failure     errors and exit codes
-//! comparison     compares the data of members      alarms      raises and ends alarms of this member
-//! dev            a cluster on this machine         greeting    the first lines on a terminal
+//! comparison     corruption checks across members  alarms      raises and clears this member's alarms
+//! dev            a local development cluster       greeting    the startup banner on a terminal
 //! load           counts requests by key            profile     CPU profiles
-//! disk_watch     logs that a disk hangs           following   begins with the data of another cluster
+//! disk_watch     logs disk stalls                  following   starts a standby
 //! ```
 //!
-//! The data directory and everything in it is in [`storage`](crate::storage).
+//! The data directory and its contents are handled by [`storage`](crate::storage).
 
 mod alarms;
 pub(crate) mod bootstrap;
@@ -89,20 +89,20 @@ use watchdog::{Pulse, Watchdog};
 
 pub use failure::{Failure, end_at_panics};
 
-/// When the member stops, running calls may continue for this time.
+/// How long in-flight calls may continue during shutdown.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// After that the cores have this time to finish their work and to close their logs: twice the time
-/// of the last checkpoint.
-const REST: Duration = Duration::from_millis(2 * STOP_MS);
+/// How long the cores then have to drain and close their logs: twice the time allowed for the final
+/// checkpoint.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(2 * STOP_MS);
 
-/// Memory for a connection of a client with a few streams. An idle one without TLS needs 14 KiB.
+/// Memory budget for a client connection with a few streams. An idle one without TLS needs 14 KiB.
 const CONNECTION_BYTES: u64 = 64 << 10;
 
-/// Memory for an open stream. Those of an idle watch or of a client that renews leases need 6 to 7 KiB.
+/// Memory budget for an open stream. An idle watch or keepalive stream needs 6 to 7 KiB.
 const STREAM_BYTES: u64 = 8 << 10;
 
-/// At least so many other members count for the number of descriptors, because members can be added.
+/// File descriptors are reserved for at least this many peers, because members can be added later.
 const OTHERS_MIN: usize = 4;
 
 /// Must be called once, before the process starts threads.
@@ -111,17 +111,15 @@ pub fn prepare() {
     runtime::prepare();
 }
 
-/// Runs a member until a signal ends it. Must be called once, after [`prepare`].
-///
-/// # Errors
-/// Why the member could not start, or had to stop. All acknowledged writes are durable.
+/// Runs a member until it is stopped by a signal or fails. Must be called once, after [`prepare`].
+/// Acknowledged writes are durable even if this returns an error.
 pub fn run(config: Config) -> Result<(), Failure> {
     let (events, received) = mpsc::channel();
     let has_started = receive_signals(&events)?;
     let machine = limits::check(config.cores)?;
     let io = IoMethods::choose(config.io)?;
-    // Before the logs are read, which may take minutes, so that a port that is in use is reported
-    // at once.
+    // Bind before replaying the logs, which may take minutes, so that a port conflict is reported
+    // immediately.
     let listeners = listen::listeners(&config)?;
     let issuer = Arc::new(login::issuer(&config)?);
     listen::check_certificates(&config)?;
@@ -182,32 +180,32 @@ pub fn run(config: Config) -> Result<(), Failure> {
     supervise(&shared, acceptor, &received)
 }
 
-/// Starts the thread that receives signals. Until the returned flag is set, a signal ends the process: a start can take
-/// any time, and there is nothing to stop in order yet.
+/// Starts the signal thread. Until the returned flag is set, a signal exits the process
+/// immediately: startup can take arbitrarily long, and there is nothing to shut down yet.
 fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
     let has_started = Arc::new(AtomicBool::new(false));
     let (events, started) = (events.clone(), Arc::clone(&has_started));
     let receive = move |signal| {
         if started.load(SeqCst) {
-            // The receiver is gone only when the process ends.
+            // The receiver is only dropped when the process exits.
             let _ = events.send(Event::Signal(signal));
             return;
         }
-        tracing::info!(signal, "received signal during the start; stopping at once");
+        tracing::info!(signal, "received signal during startup; exiting immediately");
         logging::finish();
-        // SAFETY: the call takes no memory and ends the process at once.
+        // SAFETY: `_exit` takes no pointers and never returns.
         unsafe { libc::_exit(0) }
     };
     signals::watch(receive).map_err(system("start the thread that waits for signals"))?;
     Ok(has_started)
 }
 
-/// Wraps an error of the operating system, which has refused to do this.
+/// Wraps an OS error with the operation that failed.
 fn system(what: &str) -> impl FnOnce(io::Error) -> Failure {
     move |source| Failure::System { what: what.to_owned(), source }
 }
 
-/// A function that wakes the core of this bell.
+/// Returns a closure that rings `bell`.
 fn ring(bell: Bell<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
     move || bell.ring()
 }
@@ -225,7 +223,7 @@ fn start_background(
         .map_err(system("start the thread that builds checkpoints"))
 }
 
-/// Starts the threads for connections to other members.
+/// Starts the threads for peer connections.
 fn start_links(
     shared: &Shared,
     background: &Background,
@@ -257,7 +255,7 @@ fn start_acceptor(
         .map_err(system("start a thread that accepts connections"))
 }
 
-/// Only executors over io_uring can sleep with work to do.
+/// Starts the watchdog if needed. Only io_uring executors can oversleep.
 fn start_watchdog(shared: &Shared, bell: Bell<CoreMessage>) -> Result<Option<Watchdog>, Failure> {
     if shared.io.sockets != Driver::Uring {
         return Ok(None);
@@ -267,7 +265,7 @@ fn start_watchdog(shared: &Shared, bell: Bell<CoreMessage>) -> Result<Option<Wat
     watchdog.map(Some).map_err(system("start the watchdog"))
 }
 
-/// Starts the thread of each core, which gets its part of everything.
+/// Starts one thread per core and hands each its share of the recovered state.
 fn start_cores(
     shared: &Arc<Shared>,
     (logs, base): (Logs, Option<Arc<Base>>),
@@ -297,7 +295,7 @@ fn start_cores(
             mesh,
             links_setup,
             incoming,
-            // Only core 0 decides when to make checkpoints.
+            // Only core 0 schedules checkpoints.
             background: background.take(),
             asks: asks.take(),
             reserve: reserve.clone(),
@@ -354,7 +352,7 @@ fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
     );
 }
 
-/// Prints the greeting if the user has a terminal. Warns if anyone in the network has access.
+/// Prints the greeting on a terminal, and warns about client URLs that are open to the network.
 fn greet(config: &Config, io: IoMethods) {
     if logging::is_for_people(&config.log) {
         logging::say(&greeting::text(config, io));
@@ -368,15 +366,15 @@ fn greet(config: &Config, io: IoMethods) {
     }
 }
 
-/// Waits until the member ends: after a signal the cores stop in order; if a core fails, this
-/// returns its error at once.
+/// Waits for the member to stop. A signal starts a graceful shutdown; a core's failure is returned
+/// immediately.
 fn supervise(
     shared: &Shared,
     mut acceptor: Acceptor,
     received: &Receiver<Event>,
 ) -> Result<(), Failure> {
     let (mut serving, mut running) = (0, shared.config.cores);
-    // The comparison with the other members counts like a core.
+    // Readiness needs one event per core, plus one for the initial corruption check.
     let expected = running + u16::from(shared.compares_first);
     let (mut deadline, mut restarts) = (StopDeadline::Endless, false);
     while running > 0 {
@@ -401,15 +399,15 @@ fn supervise(
                 if !shared.shutdown.is_asked() =>
             {
                 restarts = matches!(event, Event::Replaced(_));
-                deadline = StopDeadline::Until(Instant::now() + GRACE + REST);
+                deadline = StopDeadline::Until(Instant::now() + GRACE + DRAIN_TIMEOUT);
                 acceptor.stop();
-                begin_to_stop(shared, &event);
+                begin_shutdown(shared, &event);
             }
             Ok(Event::Removed | Event::Replaced(_)) => {}
             Ok(Event::Signal(signal)) => {
                 restarts = false;
-                tracing::warn!(signal, "received another signal; stopping at once");
-                deadline = StopDeadline::Last(Instant::now() + REST);
+                tracing::warn!(signal, "received another signal; stopping immediately");
+                deadline = StopDeadline::Last(Instant::now() + DRAIN_TIMEOUT);
                 shared.shutdown.force();
             }
             Ok(Event::Ended(core, Ok(()))) => {
@@ -422,8 +420,8 @@ fn supervise(
                 return Err(Failure::System { what: "stop the cores".to_owned(), source });
             }
             Err(RecvTimeoutError::Timeout) => {
-                tracing::warn!("the cores do not finish in time; stopping at once");
-                deadline = StopDeadline::Last(Instant::now() + REST);
+                tracing::warn!("the cores did not drain in time; stopping immediately");
+                deadline = StopDeadline::Last(Instant::now() + DRAIN_TIMEOUT);
                 shared.shutdown.force();
             }
             // Every core sends `Ended` before it drops its sender.
@@ -434,13 +432,13 @@ fn supervise(
     if restarts {
         profile::interrupt_no_more();
         let source = background::restart();
-        return Err(Failure::System { what: "restart this program".to_owned(), source });
+        return Err(Failure::System { what: "restart the process".to_owned(), source });
     }
     Ok(())
 }
 
-/// All cores finish their work and end, because of this event.
-fn begin_to_stop(shared: &Shared, event: &Event) {
+/// Starts a graceful shutdown in response to `event`.
+fn begin_shutdown(shared: &Shared, event: &Event) {
     match event {
         Event::Signal(signal) => tracing::info!(signal, "received signal; shutting down"),
         Event::Replaced(_) => tracing::info!("the checkpoint was replaced; restarting"),
@@ -449,10 +447,10 @@ fn begin_to_stop(shared: &Shared, event: &Event) {
     if !matches!(event, Event::Replaced(_)) {
         systemd::notify("STOPPING=1");
     }
-    // Transfer the leadership to another member before this one stops.
+    // Transfer leadership before stopping.
     shared.order.leader().hand_to(None);
     if matches!(event, Event::Replaced(Replaced::Old)) {
-        // Without the old entries, this member can finish no request that waits for newer data.
+        // Without the missing entries, requests that wait for newer data can never complete.
         shared.shutdown.answer_all();
     }
     shared.shutdown.ask();
@@ -461,9 +459,9 @@ fn begin_to_stop(shared: &Shared, event: &Event) {
 /// How long [`supervise`] waits for the next event.
 enum StopDeadline {
     Endless,
-    /// At this time the cores are forced to stop.
+    /// When to force the cores to stop.
     Until(Instant),
-    /// At this time the process ends with an error.
+    /// When to give up and exit with an error.
     Last(Instant),
 }
 

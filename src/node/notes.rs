@@ -1,4 +1,4 @@
-//! Writes the engine's notes and slow requests to the log, with etcd's messages where etcd has them.
+//! Logs the engine's notes and slow requests, using etcd's messages where they exist.
 
 use std::time::Duration;
 
@@ -31,9 +31,9 @@ pub(super) fn log(note: Note) {
         Note::Election { term, why_lost } => {
             let reason = match why_lost {
                 Some(why) => format!("the last leader no longer leads: {why}"),
-                None => "this member has heard no leader since its start".to_owned(),
+                None => "this member has not heard from a leader since startup".to_owned(),
             };
-            tracing::info!(term, reason, "this member stands for election");
+            tracing::info!(term, reason, "starting an election");
         }
         Note::Leads { leader, term } => tracing::info!(%leader, term, "a member leads the cluster"),
         Note::LeaderLost { leader, reason } => {
@@ -41,10 +41,10 @@ pub(super) fn log(note: Note) {
         }
         Note::Version(ClusterVersion { release, downgrade }) => match downgrade {
             Downgrade::No => {
-                tracing::info!(cluster_version = %release, "the cluster has another version")
+                tracing::info!(cluster_version = %release, "the cluster version changed")
             }
             Downgrade::Begun => {
-                tracing::info!(cluster_version = %release, "the cluster goes back to an older release")
+                tracing::info!(cluster_version = %release, "downgrading the cluster to an older release")
             }
             Downgrade::Written => {}
         },
@@ -59,13 +59,13 @@ pub(super) fn log(note: Note) {
         Note::Decision(decision) => log_decision(decision),
         Note::DiskBehind { to, hangs } => {
             let reason = if hangs {
-                "a write to the disk of this member hangs"
+                "a write to this member's disk has stalled"
             } else {
                 "the disks of other members are much faster"
             };
-            tracing::warn!(%to, reason, "transfers the leadership");
+            tracing::warn!(%to, reason, "transferring leadership");
         }
-        Note::Corrupt { fault } => tracing::error!(error = %fault, "found a damaged checkpoint"),
+        Note::Corrupt { fault } => tracing::error!(error = %fault, "found a corrupt checkpoint"),
         Note::AutoCompaction { at, retention, step } => log_compaction(at.0, retention, step),
     }
 }
@@ -125,7 +125,7 @@ fn log_member(member: &Named, change: ListChange) {
         }
         ListChange::Promoted => tracing::info!(%member, "a learner was promoted"),
         ListChange::Votes => {
-            tracing::info!(%member, "a new member has the data of the others, and votes");
+            tracing::info!(%member, "a new member has caught up and is now a voter");
         }
         ListChange::Updated { urls } => {
             tracing::info!(%member, urls = urls.join(","), "a member has new URLs");
@@ -134,13 +134,13 @@ fn log_member(member: &Named, change: ListChange) {
     }
 }
 
-/// Logs a request that took longer than `--warning-unary-request-duration`, with etcd's message and names. A number that
-/// etcd does not know either is -1. Values are never logged.
+/// Logs a request that exceeded `--warning-unary-request-duration`, with etcd's message and field
+/// names. Unknown counts are -1, as in etcd. Values are never logged.
 pub(super) fn log_slow(request: &SlowRequest) {
     let SlowRequest { method, key, range_end, keys, error, .. } = request;
     let keys = keys.map_or(-1, |keys| i64::try_from(keys).unwrap_or(i64::MAX));
-    // Of requests and answers, as etcd counts them.
-    let (requested, answered) = match method.name {
+    // Request and response counts, as etcd defines them.
+    let (request_count, response_count) = match method.name {
         "Put" => (1, 0),
         "Range" | "DeleteRange" => (0, keys),
         "Txn" => (keys, 0),
@@ -159,9 +159,9 @@ pub(super) fn log_slow(request: &SlowRequest) {
         "time spent" = go::duration(request.took),
         remote,
         "response type" = format!("/{}/{}", method.service, method.name),
-        "request count" = requested,
+        "request count" = request_count,
         "request size" = request.request_bytes,
-        "response count" = answered,
+        "response count" = response_count,
         "response size" = request.answer_bytes,
         "request content" = content,
         error = error.as_deref(),
@@ -169,11 +169,11 @@ pub(super) fn log_slow(request: &SlowRequest) {
     );
 }
 
-/// Decisions that change nothing for clients. `--log-level debug` shows them.
+/// Logs, at debug level, a decision that is invisible to clients.
 fn log_decision(decision: Decision) {
     match decision {
         Decision::Checkpoint { reason, log_bytes, memory_bytes } => {
-            tracing::debug!(reason, log_bytes, memory_bytes, "begins a checkpoint");
+            tracing::debug!(reason, log_bytes, memory_bytes, "starting a checkpoint");
         }
         Decision::Move { range, from, to } => {
             let start = String::from_utf8_lossy(&range.start);
@@ -183,17 +183,17 @@ fn log_decision(decision: Decision) {
                 end = end.as_deref(),
                 from = from.0,
                 to = to.0,
-                "moves keys to another lane, because the load of the cores is uneven"
+                "moving keys to another lane to balance the cores"
             );
         }
         Decision::Backpressure { on: true } => {
-            tracing::debug!("slows down writes until a checkpoint is ready");
+            tracing::debug!("throttling writes until a checkpoint is ready");
         }
-        Decision::Backpressure { on: false } => tracing::debug!("ends the limit for writes"),
+        Decision::Backpressure { on: false } => tracing::debug!("no longer throttling writes"),
     }
 }
 
-/// A duration as etcd logs it.
+/// Formats a duration as etcd logs it.
 fn duration(ms: u64) -> String {
     go::duration(Duration::from_millis(ms))
 }

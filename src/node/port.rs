@@ -1,5 +1,5 @@
-//! Finds the process that listens on a port, for the error "address already in use". It reads /proc, where only root
-//! sees the processes of other users.
+//! Finds the process that listens on a port, to explain "address already in use". It reads /proc,
+//! where only root can see other users' processes.
 
 use std::fs;
 use std::path::Path;
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_listening_sockets_of_the_port_count() {
+    fn only_listening_sockets_on_the_port_match() {
         let table = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 71 1 0

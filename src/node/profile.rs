@@ -1,9 +1,10 @@
-//! CPU profiles of this process, for `--enable-pprof`.
+//! A sampling CPU profiler for `--enable-pprof`.
 //!
-//! The kernel sends SIGPROF to a thread for every 10 ms of CPU time that the process uses. The handler copies the
-//! registers and the upper part of the stack into a socket, and does nothing else: it takes no lock, allocates no
-//! memory and follows no pointer. A thread reads the copies, finds the [callers](callers) in them, and counts equal
-//! stacks. Ready-made profilers find the callers in the handler, which can deadlock or read invalid memory.
+//! The kernel sends SIGPROF to one of the threads for every 10 ms of process CPU time. The handler
+//! only copies the registers and the top of the stack into a socket: it takes no locks, does not
+//! allocate, and follows no pointers. A separate thread reads the copies, [unwinds](callers) them,
+//! and counts identical stacks. Off-the-shelf profilers unwind inside the handler, which can
+//! deadlock or read invalid memory.
 
 mod callers;
 mod names;
@@ -28,36 +29,39 @@ use crate::metrics::Process;
 /// CPU time between two samples, as in Go.
 const PERIOD_US: libc::suseconds_t = 10_000;
 
-/// The part of a stack that is copied. Callers above it are missing.
+/// How much of a stack is copied. Outer frames beyond it are lost.
 const STACK_BYTES: usize = 32 << 10;
 
-/// The stack is copied up to the end of one of its pages, because the next one may not be readable.
+/// The copy ends on a page boundary, because the next page may be unmapped.
 const PAGE_BYTES: usize = 4096;
 
-/// Number of different stacks in a profile, which limits its memory to 128 MiB. Samples with other stacks are lost.
+/// Maximum distinct stacks per profile, which bounds its memory to 128 MiB. Samples of further
+/// stacks are dropped.
 const STACKS_MAX: usize = 1 << 16;
 
-/// Time after which the thread looks whether the profile is complete or its client has gone.
+/// How often the sampling thread checks whether the profile is complete or its client has
+/// disconnected.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Niceness of the thread while it reads the names of functions, which takes about a second.
+/// Niceness of the thread while it resolves symbols, which takes about a second.
 const NICENESS: i32 = 10;
 
-/// Where the handler writes to; -1 before the first profile. It is never closed, since a signal may arrive late.
+/// The socket that the handler writes to; -1 before the first profile. Never closed, because a
+/// signal may arrive late.
 static TARGET: AtomicI32 = AtomicI32::new(-1);
 
-/// Where the samples are read. Locked while a profile is taken.
+/// The receiving socket. Locked for the duration of a profile.
 static SAMPLES: Mutex<Option<UnixDatagram>> = Mutex::new(None);
 
-/// Takes a profile. It ends early if the future is dropped.
+/// Takes a profile. Dropping the future stops it early.
 pub(super) fn take(time: Duration, form: ProfileForm) -> Profiled {
     let (sender, result) = oneshot::channel();
     let work = move || {
-        leave_core();
+        unpin_thread();
         let profile = sample(time, || !sender.is_canceled());
         let _ = sender.send(profile.map(|profile| {
-            // SAFETY: the call takes no memory. On Linux it changes the calling thread only. If it fails, the cores are
-            // slower for a moment.
+            // SAFETY: `setpriority` takes no pointers. On Linux it affects only the calling thread.
+            // If it fails, the cores are briefly slower.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
             profile.encode(form)
         }));
@@ -69,10 +73,11 @@ pub(super) fn take(time: Duration, form: ProfileForm) -> Profiled {
     })
 }
 
-/// Lets this thread run on the CPUs of the main thread. It was started by the thread of a core, which may be pinned to
-/// one, and would compete with it.
-fn leave_core() {
-    // SAFETY: the kernel first writes and then reads the set. If a call fails, the core is slower for a moment.
+/// Gives this thread the main thread's CPU affinity. It was spawned by a core's thread, which may
+/// be pinned, and would otherwise compete with that core.
+fn unpin_thread() {
+    // SAFETY: the kernel first writes and then reads the set. If a call fails, the core is slower
+    // for a moment.
     unsafe {
         let mut cpus: libc::cpu_set_t = std::mem::zeroed();
         if libc::sched_getaffinity(libc::getpid(), size_of_val(&cpus), &raw mut cpus) == 0 {
@@ -105,7 +110,7 @@ fn sample(time: Duration, is_wanted: impl Fn() -> bool) -> io::Result<Profile> {
                     *stacks.entry(stack).or_default() += 1;
                 }
             }
-            // Nothing for a tick.
+            // The read timed out, so all samples are drained.
             Err(_) if is_over => break,
             Err(_) => {}
         }
@@ -121,8 +126,8 @@ fn install() -> io::Result<UnixDatagram> {
     samples.set_read_timeout(Some(TICK))?;
     target.set_nonblocking(true)?;
     let handler: extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void) = on_sigprof;
-    // SAFETY: all zeros is a valid `sigaction`, the handler is async-signal-safe, and both pointers are valid during
-    // the call.
+    // SAFETY: all zeros is a valid `sigaction`, the handler is async-signal-safe, and both pointers
+    // are valid during the call.
     let installed = unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = handler as usize;
@@ -136,13 +141,13 @@ fn install() -> io::Result<UnixDatagram> {
     Ok(samples)
 }
 
-/// Ends the signals of a profile. Must be called before the process starts another program, which has no handler for them
-/// and would be killed.
+/// Stops the profiling timer. Must be called before `exec`, because the new image has no SIGPROF
+/// handler and would be killed.
 pub(super) fn interrupt_no_more() {
     set_timer(0);
 }
 
-/// Sets the CPU time between two signals; 0 for none.
+/// Sets the CPU time between signals. 0 disables them.
 fn set_timer(period_us: libc::suseconds_t) {
     let period = libc::timeval { tv_sec: 0, tv_usec: period_us };
     let timer = libc::itimerval { it_interval: period, it_value: period };
@@ -150,10 +155,11 @@ fn set_timer(period_us: libc::suseconds_t) {
     unsafe { libc::setitimer(libc::ITIMER_PROF, &raw const timer, std::ptr::null_mut()) };
 }
 
-/// Sends the registers and the stack of the interrupted thread to [`TARGET`]. If the socket is full, the sample is lost.
+/// Sends the registers and the stack of the interrupted thread to [`TARGET`]. If the socket is
+/// full, the sample is lost.
 extern "C" fn on_sigprof(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut libc::c_void) {
-    // SAFETY: the kernel passes a valid context. `errno` belongs to this thread, and is restored because the interrupted
-    // code may be about to read it.
+    // SAFETY: the kernel passes a valid context. `errno` belongs to this thread, and is restored
+    // because the interrupted code may be about to read it.
     let (registers, errno) =
         unsafe { (registers(&*context.cast::<libc::ucontext_t>()), libc::__errno_location()) };
     // SAFETY: see above.
@@ -166,7 +172,8 @@ extern "C" fn on_sigprof(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut 
             part((&raw const registers).cast_mut().cast(), size_of::<Registers>()),
             part(start as *mut libc::c_void, end - start),
         ];
-        // SAFETY: the kernel reads the parts. If one is not readable, the call fails with EFAULT and sends nothing.
+        // SAFETY: the kernel reads the parts. If one is not readable, the call fails with EFAULT
+        // and sends nothing.
         let sent = unsafe {
             let mut message: libc::msghdr = std::mem::zeroed();
             message.msg_iov = parts.as_mut_ptr();
@@ -177,7 +184,7 @@ extern "C" fn on_sigprof(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut 
         if sent >= 0 || unsafe { *errno } != libc::EFAULT {
             break;
         }
-        // The stack ends before.
+        // The stack is shorter than that: retry with one page less.
         end -= PAGE_BYTES;
     }
     // SAFETY: see above.
@@ -189,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_signal_follows_when_the_program_is_replaced() {
+    fn the_timer_can_be_stopped_before_exec() {
         let is_armed = || {
             // SAFETY: all zeros is a valid `itimerval`, which the kernel fills.
             let timer = unsafe {

@@ -1,26 +1,26 @@
-//! Coordinates how the cores of a member stop. A core must not end while another one needs its answers, so a stage
-//! begins only when all cores have completed the previous one:
+//! Coordinates a graceful shutdown across cores. A core must not exit while another needs its
+//! replies, so each stage starts only when all cores have completed the previous one:
 //!
-//! 1. asked: no new connections, running requests are finished;
-//! 2. fronts closed: the engines stop and finish their work;
-//! 3. drained: no core has anything to do, so the logs can be closed.
+//! 1. requested: no new connections are accepted, and in-flight requests finish;
+//! 2. fronts closed: the engines stop and drain;
+//! 3. drained: all cores are idle, so the logs can be closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// The progress of stopping a member.
+/// The shutdown state shared by all cores.
 pub(super) struct Shutdown {
     asked: AtomicBool,
     forced: AtomicBool,
     answers_all: AtomicBool,
     fronts_closed: Box<[AtomicBool]>,
     drained: Box<[AtomicBool]>,
-    /// Wakes all cores, because the next stage has begun.
+    /// Wakes all cores when a new stage starts.
     ring: Box<dyn Fn() + Send + Sync>,
 }
 
 impl Shutdown {
-    /// The member runs. `ring` must make every core run a turn.
+    /// `ring` must make every core run a turn.
     pub(super) fn new(cores: u16, ring: impl Fn() + Send + Sync + 'static) -> Arc<Shutdown> {
         let flags = || (0..cores).map(|_| AtomicBool::new(false)).collect();
         Arc::new(Shutdown {
@@ -33,13 +33,14 @@ impl Shutdown {
         })
     }
 
-    /// Begins to stop.
+    /// Starts a graceful shutdown.
     pub(super) fn ask(&self) {
         self.asked.store(true, SeqCst);
         (self.ring)();
     }
 
-    /// Running requests will not be finished. They get an error instead, which says that they may have been carried out.
+    /// Fails in-flight requests instead of finishing them. Their error says that the outcome is
+    /// unknown.
     pub(super) fn answer_all(&self) {
         self.answers_all.store(true, SeqCst);
     }
@@ -49,33 +50,33 @@ impl Shutdown {
         self.answers_all.load(SeqCst)
     }
 
-    /// Ends all stages at once. Requests in progress get no answer. Acknowledged writes are durable.
+    /// Skips all remaining stages. In-flight requests get no response. Acknowledged writes are
+    /// durable.
     pub(super) fn force(&self) {
         self.forced.store(true, SeqCst);
         self.ask();
     }
 
-    /// Whether the member stops.
     pub(super) fn is_asked(&self) -> bool {
         self.asked.load(SeqCst)
     }
 
-    /// Called when a core has no connections any more.
+    /// Records that `core` has closed all its client connections.
     pub(super) fn note_front_closed(&self, core: usize) {
         self.pass(&self.fronts_closed, core);
     }
 
-    /// Whether no core has connections any more.
     pub(super) fn are_fronts_closed(&self) -> bool {
         self.fronts_closed.iter().all(|closed| closed.load(SeqCst))
     }
 
-    /// Called when a core's engine has finished its work. It gets no new work, because there are no connections.
+    /// Records that `core`'s engine has drained. No new work can arrive, because all connections
+    /// are closed.
     pub(super) fn note_drained(&self, core: usize) {
         self.pass(&self.drained, core);
     }
 
-    /// Whether the cores may end.
+    /// Returns whether the cores may exit.
     pub(super) fn is_over(&self) -> bool {
         self.forced.load(SeqCst) || self.drained.iter().all(|drained| drained.load(SeqCst))
     }
@@ -112,11 +113,11 @@ mod tests {
         assert!(!shutdown.is_over());
         shutdown.note_drained(1);
         assert!(shutdown.is_over());
-        assert_eq!(rings.load(SeqCst), 3, "one for the question and one for each stage");
+        assert_eq!(rings.load(SeqCst), 3, "one for the request and one for each stage");
     }
 
     #[test]
-    fn force_ends_all_stages_at_once() {
+    fn force_skips_all_stages() {
         let shutdown = Shutdown::new(3, || {});
         shutdown.force();
         assert!(shutdown.is_asked() && shutdown.is_over());

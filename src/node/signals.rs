@@ -1,4 +1,4 @@
-//! Receives the signals that stop the process. They are blocked in all threads, and a separate thread waits for them,
+//! Receives termination signals. They are blocked in every thread and collected by a dedicated one,
 //! so no code runs in a signal handler.
 
 use std::io;
@@ -7,18 +7,15 @@ use std::mem::MaybeUninit;
 const STOPPING: [(libc::c_int, &str); 2] =
     [(libc::SIGTERM, "terminated"), (libc::SIGINT, "interrupt")];
 
-/// Blocks the signals in this thread and in all threads that it starts later. Must be called before the first thread is
-/// started.
+/// Blocks the signals in this thread and those it spawns later. Must be called before any thread is
+/// spawned.
 pub(super) fn block() {
     let set = stopping();
     // SAFETY: the set is initialised and outlives the call. With null the old set is not returned.
     unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) };
 }
 
-/// Starts a thread that calls `each` for every signal, with the name that etcd logs.
-///
-/// # Errors
-/// The operating system refuses another thread.
+/// Spawns a thread that calls `each` for every signal, with the name that etcd logs for it.
 pub(super) fn watch(mut each: impl FnMut(&'static str) + Send + 'static) -> io::Result<()> {
     let wait = move || {
         let set = stopping();

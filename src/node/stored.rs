@@ -1,5 +1,5 @@
-//! Reads what this member has stored: its newest checkpoint, and the logs after it. A new member of a cluster copies the
-//! checkpoint of the leader first.
+//! Loads a member's persistent state: its latest checkpoint and the logs after it. A member that
+//! joins a cluster first copies the leader's checkpoint.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,23 +18,22 @@ use crate::storage::data_dir::DataDirectory;
 use crate::storage::logs::Logs;
 use crate::storage::{forced, mapped};
 
-/// See the module's documentation.
+/// A member's state as recovered from disk.
 pub(super) struct Stored {
     /// Locked as long as this value lives.
     pub data_dir: DataDirectory,
     pub checkpoints: Checkpoints,
-    /// The newest checkpoint.
+    /// The latest checkpoint.
     pub base: Option<Arc<Base>>,
     pub logs: Logs,
-    /// The members of the cluster, as far as this one knows.
+    /// The last known membership.
     pub members: Arc<Members>,
     /// How long it took to read checkpoint and logs.
     pub took: Duration,
 }
 
 impl Stored {
-    /// # Errors
-    /// What is stored is damaged, cannot be read, or does not belong to this member.
+    /// Fails if the data is corrupt, unreadable, or belongs to another member.
     pub(super) fn read(
         mut data_dir: DataDirectory,
         config: &Config,
@@ -60,7 +59,7 @@ impl Stored {
         let began = Instant::now();
         let checkpoint = checkpoints.state().map_err(damaged)?;
         if has_others || checkpoint.members.as_ref().is_some_and(|known| known.members.len() > 1) {
-            // The logs are read next, and this can read blocks of the checkpoint.
+            // Log replay comes next and may read checkpoint blocks.
             checkpoints.avoid_unreadable();
             mapped::note_failures_in(&checkpoints.unreadable());
         }

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_hears_the_state() {
+    fn a_listener_receives_the_state() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("notify");
         let listener = UnixDatagram::bind(&path).expect("free");

@@ -1,10 +1,10 @@
-//! Wakes cores that sleep although tasks can run.
+//! Wakes cores that are asleep although they have runnable tasks.
 //!
-//! Only io_uring executors do that, so the watchdog runs only with them. If glommio's preempt timer fires at the
-//! wrong moment, the executor goes to sleep although tasks can run (glommio/glommio#53), until unrelated I/O arrives.
-//! With a preempt timer of an hour that is rare but possible, for instance after the process was stopped. So this
-//! thread checks the heartbeat of each core, and wakes the core if it is late. A waker of another thread always wakes
-//! an executor; a timer of the executor itself may not.
+//! Only io_uring executors need this. If glommio's preempt timer fires at the wrong moment, the
+//! executor sleeps with runnable tasks until unrelated I/O arrives (glommio/glommio#53). With a
+//! one-hour preempt timer this is rare but possible, for example after the process was paused. The
+//! watchdog thread checks each core's heartbeat and wakes the core if it is late. A waker called
+//! from another thread always wakes an executor; its own timers may not.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,25 +14,25 @@ use std::time::Duration;
 
 use super::clock::Clock;
 
-/// Longest time between two heartbeats of a core, and its tick.
+/// A core's tick interval, and so the maximum time between its heartbeats.
 pub(super) const BEAT_MS: u64 = 100;
 
-/// The watchdog checks the cores this often.
-const LOOK_MS: u64 = 20;
+/// Interval between watchdog checks.
+const CHECK_INTERVAL_MS: u64 = 20;
 
-/// After this time without a heartbeat a core is late. Timers fire late, never early, so half a tick is added.
+/// A core is late after this long without a heartbeat. Half a tick of slack allows for late timers.
 const LATE_MS: u64 = BEAT_MS + BEAT_MS / 2;
 
-/// If the watchdog itself wakes this much too late, the whole process or its virtual machine was stopped.
-const STILL_MS: u64 = 60;
+/// If the watchdog itself oversleeps by this much, the whole process or its VM was paused.
+const PAUSE_THRESHOLD_MS: u64 = 60;
 
-/// After such a stop, all cores are woken at this many checks, late or not. Executors are most likely to sleep with
-/// work to do then, and if a heartbeat came just before, the watchdog would notice only much later. An unnecessary
-/// wake-up costs one turn.
-const LOOKS_AFTER: u32 = 10;
+/// After a pause, all cores are woken for this many checks, late or not. That is when executors are
+/// most likely to oversleep, and a heartbeat just before would delay detection. A spurious wake-up
+/// costs one turn.
+const CHECKS_AFTER_PAUSE: u32 = 10;
 
-/// Shortest time between two log lines. All kicks are counted.
-const QUIET_MS: u64 = 1000;
+/// Minimum time between log lines. Every kick is still counted.
+const LOG_INTERVAL_MS: u64 = 1000;
 
 /// The heartbeat of one core.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ const QUIET_MS: u64 = 1000;
 pub(super) struct Pulse {
     turns: AtomicU64,
     beat_ms: AtomicU64,
-    /// Wakes the drive loop of the core. `None` before it begins and after it has ended.
+    /// Wakes the core's drive loop. `None` while the loop is not running.
     drive: Mutex<Option<Waker>>,
     kicks: AtomicU64,
 }
@@ -52,7 +52,7 @@ impl Pulse {
         self.beat_ms.store(now_ms, Relaxed);
     }
 
-    /// From now on the watchdog wakes `drive` when heartbeats are late. `None` ends that.
+    /// Sets the waker to call when heartbeats are late. `None` stops watching.
     pub(super) fn watch(&self, drive: Option<Waker>, now_ms: u64) {
         self.beat_ms.store(now_ms, Relaxed);
         *self.drive.lock().unwrap_or_else(PoisonError::into_inner) = drive;
@@ -78,18 +78,18 @@ impl Pulse {
     }
 }
 
-/// Detects that the process was stopped a short time ago.
+/// Detects that the process was recently paused.
 #[derive(Default)]
-struct Still {
+struct PauseDetector {
     looked_ms: Option<u64>,
     looks_left: u32,
 }
 
-impl Still {
+impl PauseDetector {
     fn look(&mut self, now_ms: u64) -> bool {
         let slept_ms = now_ms - self.looked_ms.replace(now_ms).unwrap_or(now_ms);
-        if slept_ms > LOOK_MS + STILL_MS {
-            self.looks_left = LOOKS_AFTER;
+        if slept_ms > CHECK_INTERVAL_MS + PAUSE_THRESHOLD_MS {
+            self.looks_left = CHECKS_AFTER_PAUSE;
         }
         let after = self.looks_left > 0;
         self.looks_left = self.looks_left.saturating_sub(1);
@@ -101,55 +101,52 @@ impl Still {
 #[derive(Clone, Copy, Default)]
 struct Seen {
     turns: u64,
-    /// Messages waited for the core.
+    /// Whether messages were pending for the core.
     waiting: bool,
 }
 
 impl Seen {
-    /// Checks a core. Returns whether it must be woken: its heartbeat is late, or messages have waited since the last
-    /// check without a turn.
+    /// Returns whether the core must be woken: its heartbeat is late, or messages have been pending
+    /// since the last check without a turn.
     fn look(&mut self, pulse: &Pulse, now_ms: u64, waiting: bool) -> bool {
         let turns = pulse.turns.load(Relaxed);
-        let stands = turns == self.turns;
+        let has_no_turn = turns == self.turns;
         let late = now_ms.saturating_sub(pulse.beat_ms.load(Relaxed)) > LATE_MS;
-        let neglects = self.waiting && waiting && stands;
+        let is_stalled = self.waiting && waiting && has_no_turn;
         *self = Seen { turns, waiting };
-        late || neglects
+        late || is_stalled
     }
 }
 
-/// The running thread. Dropping it ends the thread.
+/// The watchdog thread, which stops on drop.
 pub(super) struct Watchdog {
     over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Watchdog {
-    /// Starts the thread. `is_waiting` returns whether messages wait for a core.
-    ///
-    /// # Errors
-    /// The operating system refuses another thread.
+    /// Spawns the thread. `is_waiting` returns whether a core has pending messages.
     pub(super) fn start(
         pulses: Arc<[Pulse]>,
         clock: Clock,
         is_waiting: impl Fn(usize) -> bool + Send + 'static,
     ) -> std::io::Result<Watchdog> {
         let over = Arc::new(AtomicBool::new(false));
-        let ends = Arc::clone(&over);
+        let should_stop = Arc::clone(&over);
         let watch = move || {
             let mut seen = vec![Seen::default(); pulses.len()];
-            let (mut told_ms, mut still) = (0, Still::default());
-            while !ends.load(Relaxed) {
-                std::thread::park_timeout(Duration::from_millis(LOOK_MS));
+            let (mut logged_ms, mut pause_detector) = (0, PauseDetector::default());
+            while !should_stop.load(Relaxed) {
+                std::thread::park_timeout(Duration::from_millis(CHECK_INTERVAL_MS));
                 let now_ms = clock.now_ms();
-                let after_still = still.look(now_ms);
+                let was_paused = pause_detector.look(now_ms);
                 for (core, pulse) in pulses.iter().enumerate() {
                     let kick = seen[core].look(pulse, now_ms, is_waiting(core));
-                    if after_still && !kick {
+                    if was_paused && !kick {
                         pulse.nudge();
                     }
-                    if kick && pulse.kick() && now_ms.saturating_sub(told_ms) >= QUIET_MS {
-                        told_ms = now_ms;
+                    if kick && pulse.kick() && now_ms.saturating_sub(logged_ms) >= LOG_INTERVAL_MS {
+                        logged_ms = now_ms;
                         let late_ms = now_ms.saturating_sub(pulse.beat_ms.load(Relaxed));
                         let kicks = pulse.kicks();
                         tracing::warn!(core, late_ms, kicks, "woke a core with a late heartbeat");
@@ -167,7 +164,7 @@ impl Drop for Watchdog {
         self.over.store(true, Relaxed);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
-            // A panic of the thread was reported already.
+            // If the thread panicked, that has already been reported.
             let _ = thread.join();
         }
     }
@@ -178,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_core_that_beats_is_left_alone() {
+    fn a_core_with_timely_heartbeats_is_not_woken() {
         let (pulse, mut seen) = (Pulse::default(), Seen::default());
         for now_ms in (0..1000).step_by(20) {
             if now_ms % BEAT_MS == 0 {
@@ -189,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_beat_is_seen_without_anything_waiting() {
+    fn a_late_heartbeat_is_detected_without_pending_work() {
         let (pulse, mut seen) = (Pulse::default(), Seen::default());
         pulse.beat(100);
         assert!(!seen.look(&pulse, 240, false));
@@ -197,24 +194,24 @@ mod tests {
     }
 
     #[test]
-    fn waiting_work_and_no_turn_between_two_looks_is_neglect() {
+    fn pending_work_without_a_turn_between_checks_is_a_stall() {
         let (pulse, mut seen) = (Pulse::default(), Seen::default());
         pulse.beat(0);
-        assert!(!seen.look(&pulse, 0, true), "it may have come just now");
+        assert!(!seen.look(&pulse, 0, true), "it may have only just arrived");
         assert!(seen.look(&pulse, 20, true));
         pulse.beat(30);
         assert!(!seen.look(&pulse, 40, true), "there was a turn");
     }
 
     #[test]
-    fn for_a_while_after_a_standstill_every_look_counts() {
-        let mut still = Still::default();
-        let looks = |still: &mut Still, first_ms: u64| {
-            (0..20).filter(|n| still.look(first_ms + n * LOOK_MS)).count()
+    fn cores_are_woken_for_several_checks_after_a_pause() {
+        let mut pause_detector = PauseDetector::default();
+        let looks = |pause_detector: &mut PauseDetector, first_ms: u64| {
+            (0..20).filter(|n| pause_detector.look(first_ms + n * CHECK_INTERVAL_MS)).count()
         };
-        assert_eq!(looks(&mut still, 0), 0);
-        assert_eq!(looks(&mut still, 700), LOOKS_AFTER as usize);
-        assert_eq!(looks(&mut still, 700 + 20 * LOOK_MS), 0);
+        assert_eq!(looks(&mut pause_detector, 0), 0);
+        assert_eq!(looks(&mut pause_detector, 700), CHECKS_AFTER_PAUSE as usize);
+        assert_eq!(looks(&mut pause_detector, 700 + 20 * CHECK_INTERVAL_MS), 0);
     }
 
     #[test]

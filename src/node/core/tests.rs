@@ -1,5 +1,5 @@
-//! Whole members with real drive loops and executors, with logs on disks in memory. Tests send requests through
-//! [`RequestQueue`].
+//! Tests of whole members with real drive loops and executors, but in-memory disks. Requests are
+//! sent through [`RequestQueue`].
 
 use std::cell::Cell;
 use std::future::Future;
@@ -30,8 +30,8 @@ mod cluster;
 /// A client of core 0. The member stops when it has completed.
 type Client = Box<dyn FnOnce(Rc<RequestQueue>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// Runs a member of `cores` cores with a log on each of `disks`, until `client` has completed. Returns the result of
-/// each core.
+/// Runs a member with `cores` cores and one log per disk until `client` completes. Returns each
+/// core's result.
 fn run<F: Future<Output = ()> + 'static>(
     cores: u16,
     lanes: u16,
@@ -42,7 +42,7 @@ fn run<F: Future<Output = ()> + 'static>(
     run_member(7, &Configuration::single(7), links_setups, lanes, disks, client)
 }
 
-/// As [`run`], for a member of a cluster with one core for each of `links_setups`.
+/// Like [`run`], for a cluster member with one core per entry of `links_setups`.
 fn run_member<F: Future<Output = ()> + 'static>(
     member: u64,
     members: &Configuration,
@@ -61,10 +61,10 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 let payload = record.payload.clone();
                 records[usize::from(record.lane)].push((record.kind, payload));
             };
-            Log::open(disk.clone(), options, keep).expect("a sound log").0
+            Log::open(disk.clone(), options, keep).expect("a valid log").0
         })
         .collect();
-    let recovery = recover(records, &CheckpointState::default()).expect("sound records");
+    let recovery = recover(records, &CheckpointState::default()).expect("valid records");
     let meshes = Mesh::new(cores, CoreMessage::peer_bytes);
     let bell = meshes[0].bell();
     let shutdown = Shutdown::new(cores, move || bell.ring());
@@ -182,7 +182,7 @@ async fn count(queue: &RequestQueue) -> i64 {
     }
 }
 
-/// Repeats a request while there is no leader, or the leader changes.
+/// Sends a request, retrying on timeouts, leader changes and a missing leader.
 async fn answered(queue: &RequestQueue, request: Request) -> Answer {
     loop {
         match queue.ask(Permit::MEMBER, request.clone()).await {
@@ -193,14 +193,14 @@ async fn answered(queue: &RequestQueue, request: Request) -> Answer {
     }
 }
 
-fn assert_clean(ended: &[Result<(), cored_wal::Error>]) {
-    assert!(ended.iter().all(Result::is_ok), "{ended:?}");
+fn assert_clean(results: &[Result<(), cored_wal::Error>]) {
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
 }
 
 #[test]
-fn what_was_acknowledged_is_there_whatever_the_cores_are_at_the_next_start() {
+fn acknowledged_writes_survive_a_restart_with_any_core_count() {
     let disks = [MemoryDisk::new(1), MemoryDisk::new(2)];
-    let ended = run(2, 3, &disks, |queue| async move {
+    let results = run(2, 3, &disks, |queue| async move {
         let puts: Vec<_> = (0..300)
             .map(|n| {
                 let queue = Rc::clone(&queue);
@@ -217,20 +217,20 @@ fn what_was_acknowledged_is_there_whatever_the_cores_are_at_the_next_start() {
         assert!(revisions.iter().copied().eq(2..302), "no gaps, none twice: {revisions:?}");
         assert_eq!(count(&queue).await, 300);
     });
-    assert_clean(&ended);
+    assert_clean(&results);
     for cores in [1, 2] {
-        let ended = run(cores, 3, &disks, move |queue| async move {
+        let results = run(cores, 3, &disks, move |queue| async move {
             assert_eq!(count(&queue).await, 300, "on {cores} cores");
         });
-        assert_clean(&ended);
+        assert_clean(&results);
     }
 }
 
 #[test]
-fn nothing_is_answered_while_its_write_is_under_way() {
+fn no_response_is_sent_while_the_write_is_in_flight() {
     let disk = MemoryDisk::new(3);
     let handle = disk.clone();
-    let ended = run(1, 1, &[disk], move |queue| async move {
+    let results = run(1, 1, &[disk], move |queue| async move {
         handle.set_pace(Pace::Stepwise);
         let answered = Rc::new(Cell::new(false));
         let asking = task({
@@ -246,39 +246,39 @@ fn nothing_is_answered_while_its_write_is_under_way() {
         }
         for _ in 0..20 {
             runtime::sleep(PAUSE_AFTER).await;
-            assert!(!answered.get(), "the write is still under way");
+            assert!(!answered.get(), "the write is still in flight");
         }
         handle.set_pace(Pace::AtOnce);
         handle.finish_all();
         asking.await.expect("acknowledged now");
     });
-    assert_clean(&ended);
+    assert_clean(&results);
 }
 
 #[test]
-fn a_failed_write_ends_the_core_with_the_reason_and_answers_nobody() {
+fn a_failed_write_stops_the_core_without_responding() {
     let disk = MemoryDisk::new(4);
     let handle = disk.clone();
     let answered = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&answered);
-    let ended = run(1, 1, &[disk], move |queue| async move {
+    let has_responded = Arc::clone(&answered);
+    let results = run(1, 1, &[disk], move |queue| async move {
         handle.plan(handle.operations(), Fault::Failed);
         drop(queue.ask(Permit::MEMBER, put("a".to_owned())).await);
-        told.store(true, SeqCst);
+        has_responded.store(true, SeqCst);
     });
-    assert!(matches!(ended[..], [Err(cored_wal::Error::Io { .. })]), "{ended:?}");
+    assert!(matches!(results[..], [Err(cored_wal::Error::Io { .. })]), "{results:?}");
     assert!(!answered.load(SeqCst));
 }
 
 #[test]
-fn a_node_that_is_stopped_at_once_stops() {
+fn a_member_can_stop_immediately_after_startup() {
     let disks = [MemoryDisk::new(5), MemoryDisk::new(6)];
     assert_clean(&run(2, 2, &disks, |_| async {}));
     assert_clean(&run(2, 2, &disks, |_| async {}));
 }
 
 #[test]
-fn requests_keep_their_order_and_precede_what_was_given_up() {
+fn requests_keep_their_order_and_precede_cancellations() {
     let mut backlog = Backlog::default();
     let inbox = |numbers: &[u64], abandoned: &[u64]| Inbox {
         requests: numbers.iter().map(|n| (RequestId::of_member(*n), Request::Status)).collect(),

@@ -1,34 +1,34 @@
-//! Keeps lines that repeat from filling the log: clients and connections that fail again and again could cause
-//! thousands a second.
+//! Rate-limits repeated log lines. Failing clients and connections could otherwise produce
+//! thousands per second.
 //!
-//! Lines are of the same kind if they have the same message and name the same member. Of each kind, [`AT_ONCE`] lines
-//! are logged at once, and after that one in each [`INTERVAL_MS`]: the last one, with the number of those before it
-//! that were left out.
+//! Lines are of the same kind if they have the same message and name the same member. Each kind
+//! gets a burst of [`BURST`] lines, then one per [`INTERVAL_MS`]: the latest, with a count of
+//! those dropped before it.
 
 use std::collections::HashMap;
 
 use super::Line;
 
-/// This many lines of a kind are logged without delay.
-const AT_ONCE: u32 = 50;
+/// Lines per kind that are logged without delay.
+const BURST: u32 = 50;
 
-/// The time after which a kind may have one more line.
+/// After the burst, each kind may log one line per interval.
 pub const INTERVAL_MS: u64 = 1000;
 
-/// Most kinds that are told apart. Further ones count as one.
+/// Maximum number of kinds tracked. Any further kinds share one budget.
 const KINDS_MAX: usize = 1000;
 
-/// The kinds that have had lines lately.
+/// Rate-limiter state for each recently logged kind.
 #[derive(Default)]
 pub struct Repeats(HashMap<String, Kind>);
 
 struct Kind {
-    /// How many lines were logged, less one for each interval since then.
+    /// A leaky bucket: lines logged, minus one per elapsed interval.
     logged: u32,
-    /// When `logged` was reduced last.
+    /// When `logged` last leaked.
     since_ms: u64,
     held: Option<Line>,
-    /// How many lines before `held` are left out.
+    /// Lines dropped before `held`.
     left_out: u64,
 }
 
@@ -41,8 +41,8 @@ impl Kind {
 }
 
 impl Repeats {
-    /// Returns `line` if it can be logged now. Otherwise it is held back until [`Repeats::due`] returns it, or
-    /// another line of its kind replaces it.
+    /// Returns `line` if it may be logged now. Otherwise holds it until [`Repeats::due`] returns it
+    /// or a later line of its kind replaces it.
     pub fn pass(&mut self, line: Line, now_ms: u64) -> Option<Line> {
         let mut kind = line.kind();
         if self.0.len() >= KINDS_MAX && !self.0.contains_key(&kind) {
@@ -51,7 +51,7 @@ impl Repeats {
         let new = Kind { logged: 0, since_ms: now_ms, held: None, left_out: 0 };
         let kind = self.0.entry(kind).or_insert(new);
         kind.advance(now_ms);
-        if kind.logged < AT_ONCE && kind.held.is_none() {
+        if kind.logged < BURST && kind.held.is_none() {
             kind.logged += 1;
             return Some(line);
         }
@@ -59,18 +59,16 @@ impl Repeats {
         None
     }
 
-    /// Whether lines are held back.
     pub fn has_held(&self) -> bool {
         self.0.values().any(|kind| kind.held.is_some())
     }
 
-    /// Returns the lines that were held back long enough; with `all` also the others. Forgets the kinds that had no
-    /// line lately.
+    /// Returns the held lines that are due, or all of them if `all`. Evicts idle kinds.
     pub fn due(&mut self, now_ms: u64, all: bool) -> Vec<Line> {
         let mut due = Vec::new();
         self.0.retain(|_, kind| {
             kind.advance(now_ms);
-            if (all || kind.logged < AT_ONCE)
+            if (all || kind.logged < BURST)
                 && let Some(mut line) = kind.held.take()
             {
                 kind.logged += 1;
@@ -95,10 +93,10 @@ mod tests {
     }
 
     #[test]
-    fn of_lines_that_repeat_one_a_second_is_logged_and_the_others_are_counted() {
+    fn repeated_lines_are_limited_to_one_per_second_and_counted() {
         let mut repeats = Repeats::default();
         let passed = (0..1000).filter(|it| repeats.pass(line("a", *it), *it / 10).is_some());
-        assert_eq!(passed.count(), AT_ONCE as usize);
+        assert_eq!(passed.count(), BURST as usize);
         assert!(repeats.pass(line("b", 0), 100).is_some(), "another message");
         assert!(repeats.due(999, false).is_empty());
         let due = repeats.due(1000, false);
@@ -115,10 +113,10 @@ mod tests {
     }
 
     #[test]
-    fn too_many_kinds_are_one() {
+    fn excess_kinds_share_one_budget() {
         let mut repeats = Repeats::default();
         let passed = (0..10_000).filter(|it| repeats.pass(line(&it.to_string(), 0), 0).is_some());
-        assert_eq!(passed.count(), KINDS_MAX + AT_ONCE as usize);
+        assert_eq!(passed.count(), KINDS_MAX + BURST as usize);
         assert!(repeats.0.len() <= KINDS_MAX + 1);
     }
 }

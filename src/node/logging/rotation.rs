@@ -1,5 +1,5 @@
-//! Rotates a log file by its size, with the file names of etcd's library `lumberjack`, so that the rotated files of etcd
-//! expire, too. It knows nothing about the content of the lines.
+//! Size-based log file rotation. It uses the file names of `lumberjack`, etcd's rotation library,
+//! so files that etcd rotated also expire.
 //!
 //! ```text
 //! etcd.log                                 the current file
@@ -21,7 +21,7 @@ use flate2::write::GzEncoder;
 use super::{append_to, output, timestamp};
 use crate::config::Rotation;
 
-/// The time in a name, with `0` for each digit. Such names sort by time.
+/// The timestamp in a file name, with `0` for each digit. Such names sort chronologically.
 const TIME_PATTERN: &str = "0000-00-00T00-00-00.000";
 
 /// A log file that is renamed and replaced when it is full.
@@ -29,17 +29,15 @@ pub struct RotatingFile {
     file: File,
     len_bytes: u64,
     backups: Backups,
-    /// The time in the name of the latest rotated file, since 1970.
+    /// The Unix time in the name of the latest rotated file.
     rotated_at: Duration,
-    /// Wakes the thread that deletes and compresses. Compression takes seconds, for which lines must not wait.
+    /// Wakes the clean-up thread. Compression takes seconds and must not delay logging.
     clean_up: SyncSender<()>,
 }
 
 impl RotatingFile {
-    /// Appends to `path`. Creates it and its directory if necessary.
-    ///
-    /// # Errors
-    /// The file cannot be opened or is not a regular file, or the thread cannot be started.
+    /// Opens `path` for appending, creating it and its directory if needed. It must be a regular
+    /// file.
     pub fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
         let backups = Backups { path: std::path::absolute(path)?, rotation };
         fs::create_dir_all(backups.directory())?;
@@ -68,7 +66,8 @@ impl RotatingFile {
             if self.len_bytes > 0
                 && self.len_bytes + len_bytes > self.backups.rotation.size_bytes_max
             {
-                // After a failure the old file stays in use, and the next attempt is one `maxsize` later.
+                // After a failure the old file stays in use, and the next attempt is one `maxsize`
+                // later.
                 self.len_bytes = 0;
                 if let Err(error) = self.rotate() {
                     tracing::warn!(%error, "cannot rotate the log file");
@@ -103,7 +102,7 @@ struct Backups {
 }
 
 impl Backups {
-    /// Deletes the files that are too many or too old, and compresses the others.
+    /// Deletes surplus and expired files, and compresses the rest if configured.
     fn clean_up(&self) -> io::Result<()> {
         let mut times = Vec::new();
         for entry in fs::read_dir(self.directory())? {
@@ -158,7 +157,8 @@ impl Backups {
     }
 }
 
-/// Replaces `plain` by `compressed`. If that is interrupted, `plain` remains, and the next clean-up starts over.
+/// Replaces `plain` with `compressed`. If interrupted, `plain` remains and the next clean-up starts
+/// over.
 fn compress(plain: &Path, compressed: &Path) -> io::Result<()> {
     let (mut source, target) = (File::open(plain)?, append_to(compressed)?);
     target.set_len(0)?;
@@ -173,7 +173,7 @@ fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Seconds by which the local time is ahead of UTC; 0 if that is unknown.
+/// The local UTC offset in seconds, or 0 if unknown.
 fn utc_offset_s(since_1970: Duration) -> i64 {
     let seconds = since_1970.as_secs().cast_signed();
     // SAFETY: all zeros are a valid `tm`, and both pointers are valid during the call.

@@ -1,4 +1,4 @@
-//! Finds the callers in a copied stack, with the tables that the compiler writes for panics (`.eh_frame`).
+//! Unwinds a copied stack using the compiler's unwind tables (`.eh_frame`).
 
 use std::ffi::c_void;
 
@@ -7,10 +7,11 @@ use gimli::{
     UnwindSection as _,
 };
 
-/// Deeper stacks are cut off.
+/// Deeper stacks are truncated.
 const FRAMES_MAX: usize = 256;
 
-/// The registers that a function can save on its stack, by their numbers in DWARF, and the program counter.
+/// The registers that a function can save on its stack, indexed by DWARF number, plus the program
+/// counter.
 pub(super) type Registers = [u64; machine::COUNT];
 
 pub(super) use machine::{STACK, registers};
@@ -19,9 +20,9 @@ pub(super) use machine::{STACK, registers};
 mod machine {
     pub const COUNT: usize = 17;
     pub const STACK: usize = 7;
-    /// The register that has the return address after a step to the caller.
+    /// The register that holds the return address after unwinding one frame.
     pub const RETURN: usize = 16;
-    pub const PROGRAM: usize = 16;
+    pub const PROGRAM_COUNTER: usize = 16;
 
     pub fn registers(context: &libc::ucontext_t) -> super::Registers {
         use libc::*;
@@ -38,25 +39,25 @@ mod machine {
     pub const COUNT: usize = 33;
     pub const STACK: usize = 31;
     pub const RETURN: usize = 30;
-    pub const PROGRAM: usize = 32;
+    pub const PROGRAM_COUNTER: usize = 32;
 
     pub fn registers(context: &libc::ucontext_t) -> super::Registers {
         let machine = &context.uc_mcontext;
         std::array::from_fn(|register| match register {
             STACK => machine.sp,
-            PROGRAM => machine.pc,
+            PROGRAM_COUNTER => machine.pc,
             register => machine.regs[register],
         })
     }
 }
 
 unsafe extern "C" {
-    /// A function of libgcc, which panics use, too. Returns the entry (FDE) for an address; null if there is none. The
-    /// second argument is for three addresses that are not needed here.
+    /// From libgcc's unwinder. Returns the frame description entry (FDE) for an address, or null.
+    /// `bases` receives three addresses that are not needed here.
     fn _Unwind_Find_FDE(address: *const c_void, bases: *mut [*const c_void; 3]) -> *const u8;
 }
 
-/// Memory for the rules of a function.
+/// An unwinder with reusable scratch space.
 pub(super) struct Callers(UnwindContext<usize>);
 
 impl Callers {
@@ -64,7 +65,8 @@ impl Callers {
         Callers(UnwindContext::new())
     }
 
-    /// The return addresses in a sample, the innermost first. The first one is that of the interrupted instruction.
+    /// Returns a sample's return addresses, innermost first. The first refers to the interrupted
+    /// instruction.
     pub(super) fn of(&mut self, sample: &[u8]) -> Vec<u64> {
         let (saved, stack) = sample.split_at(size_of::<Registers>());
         let word = |bytes: &[u8], at: usize| {
@@ -75,19 +77,20 @@ impl Callers {
             std::array::from_fn(|at| word(saved, 8 * at).expect("a register"));
         let start = registers[STACK];
         let read = |address: u64| word(stack, usize::try_from(address.checked_sub(start)?).ok()?);
-        let mut found = vec![registers[machine::PROGRAM].wrapping_add(1).max(1)];
+        let mut found = vec![registers[machine::PROGRAM_COUNTER].wrapping_add(1).max(1)];
         while found.len() < FRAMES_MAX {
             match self.caller(&registers, found[found.len() - 1] - 1, read) {
-                Some(caller) if caller[machine::PROGRAM] != 0 => registers = caller,
+                Some(caller) if caller[machine::PROGRAM_COUNTER] != 0 => registers = caller,
                 _ => break,
             }
-            found.push(registers[machine::PROGRAM]);
+            found.push(registers[machine::PROGRAM_COUNTER]);
         }
         found
     }
 
-    /// The registers that the caller of a function will have when the function at `address` returns. `None` if it has no
-    /// caller, or if a rule is not supported: only functions in assembler have such.
+    /// Unwinds one frame: returns the caller's registers after the function at `address` returns.
+    /// `None` if there is no caller or a rule is unsupported, which only happens in assembly
+    /// functions.
     fn caller(
         &mut self,
         registers: &Registers,
@@ -100,8 +103,9 @@ impl Callers {
         if entry.is_null() {
             return None;
         }
-        // An entry begins with its length and the distance to its CIE, which is always before it.
-        // SAFETY: these tables are in memory as long as the process runs, because no library is ever unloaded.
+        // An FDE starts with its length and the offset back to its CIE.
+        // SAFETY: the tables stay mapped for the life of the process, because no library is
+        // unloaded.
         let (start, offset, table) = unsafe {
             let word = |at: usize| entry.add(at).cast::<u32>().read_unaligned() as usize;
             let offset = word(4) - 4;
@@ -125,7 +129,7 @@ impl Callers {
             }
         }
         caller[STACK] = frame;
-        caller[machine::PROGRAM] = caller[machine::RETURN];
+        caller[machine::PROGRAM_COUNTER] = caller[machine::RETURN];
         Some(caller)
     }
 }

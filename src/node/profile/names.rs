@@ -1,8 +1,9 @@
-//! The names of functions.
+//! Resolves addresses to function names.
 //!
-//! A program that was built with `debug = "line-tables-only"` knows only the last part of a function's name from its debug
-//! information: `eq` or `{async_fn#0}`. So the name comes from the symbol table, which has it in full. Functions that were
-//! inlined into others are not there. For them, the path of the source file stands in place of the types and traits.
+//! With `debug = "line-tables-only"`, the debug info has only the last segment of a function's
+//! name, such as `eq` or `{async_fn#0}`. Full names therefore come from the symbol table. Inlined
+//! functions are not in it, so their names are qualified with their source file's module path
+//! instead.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::c_void;
@@ -16,7 +17,7 @@ use object::{Object as _, ObjectSymbol as _, SymbolKind};
 /// The directories of the packages in this repository.
 const OWN_PACKAGES: [&str; 4] = ["http2", "loadgen", "proto", "wal"];
 
-/// A function, and the line in it that was running or that has called the next function.
+/// A function and the line that was executing in it.
 #[derive(Default)]
 pub(super) struct Place {
     pub(super) function: String,
@@ -24,16 +25,16 @@ pub(super) struct Place {
     pub(super) line: u64,
 }
 
-/// For each address, the function that has the instruction before it, and those that were inlined into it, the innermost
-/// first.
+/// Maps each return address to the function containing the preceding instruction and the functions
+/// inlined there, innermost first.
 pub(super) fn places(addresses: HashSet<u64>) -> HashMap<u64, Vec<Place>> {
-    // SAFETY: a running program cannot be changed, only replaced by another file.
-    let program = File::open("/proc/self/exe").and_then(|file| unsafe { Mmap::map(&file) });
-    let symbols = program.as_ref().ok().and_then(|program| Symbols::read(program));
+    // SAFETY: a running binary cannot be modified, only replaced by another file.
+    let binary = File::open("/proc/self/exe").and_then(|file| unsafe { Mmap::map(&file) });
+    let symbols = binary.as_ref().ok().and_then(|binary| Symbols::read(binary));
     let name = |address| symbols.as_ref()?.name(address);
     let places =
         addresses.into_iter().map(|at| (at, places_at(at, name(at.wrapping_sub(1))))).collect();
-    // This takes some MiB, and is seldom needed again.
+    // The cache holds several MiB and is rarely needed again.
     backtrace::clear_symbol_cache();
     places
 }
@@ -57,26 +58,26 @@ fn places_at(address: u64, compiled: Option<&[u8]>) -> Vec<Place> {
     places
 }
 
-/// The functions in the symbol table of this program.
+/// The functions in this binary's symbol table.
 struct Symbols<'a> {
-    /// The distance between the addresses in the file and those in memory.
+    /// The load bias: memory address minus file address.
     moved_by: u64,
-    /// By their first address: the address after their end, and their name.
+    /// Maps each start address to the end address and name.
     functions: BTreeMap<u64, (u64, &'a [u8])>,
 }
 
 impl<'a> Symbols<'a> {
-    fn read(program: &'a [u8]) -> Option<Symbols<'a>> {
-        let program = object::File::parse(program).ok()?;
-        // SAFETY: the call has no conditions.
+    fn read(binary: &'a [u8]) -> Option<Symbols<'a>> {
+        let binary = object::File::parse(binary).ok()?;
+        // SAFETY: `getauxval` has no preconditions.
         let entry = unsafe { libc::getauxval(libc::AT_ENTRY) };
-        let functions = program.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text);
+        let functions = binary.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text);
         let function = |symbol: object::Symbol<'a, '_>| {
             let start = symbol.address();
             Some((start, (start + symbol.size(), symbol.name_bytes().ok()?)))
         };
         Some(Symbols {
-            moved_by: entry.wrapping_sub(program.entry()),
+            moved_by: entry.wrapping_sub(binary.entry()),
             functions: functions.filter_map(function).collect(),
         })
     }
@@ -88,12 +89,12 @@ impl<'a> Symbols<'a> {
     }
 }
 
-/// A name without the hash at its end, and without types.
+/// Demangles a name, without its hash suffix and generic arguments.
 fn readable(name: &SymbolName<'_>) -> String {
     brief(&format!("{name:#}"))
 }
 
-/// Puts the module of its source file before the name of a function that has no path.
+/// Qualifies a bare function name with the module of its source file.
 fn with_module(name: String, file: &str) -> String {
     match module(file) {
         Some(module) if !name.contains("::") => format!("{module}::{name}"),
@@ -101,7 +102,8 @@ fn with_module(name: String, file: &str) -> String {
     }
 }
 
-/// `raft::log_unstable` for `…/raft-0.7.0/src/log_unstable.rs`, and `core::ops` for `…/core/src/ops/mod.rs`.
+/// `raft::log_unstable` for `…/raft-0.7.0/src/log_unstable.rs`, and `core::ops` for
+/// `…/core/src/ops/mod.rs`.
 fn module(file: &str) -> Option<String> {
     let (package, modules) = file.strip_suffix(".rs")?.rsplit_once("/src/")?;
     let package = package.rsplit('/').next()?;
@@ -112,15 +114,16 @@ fn module(file: &str) -> Option<String> {
         Some((at, _)) => package[..at].replace('-', "_"),
         None if file.starts_with("/rustc/") => package.to_owned(),
         None if OWN_PACKAGES.contains(&package) => format!("cored_{package}"),
-        // The directory of the sources can have any name. The program does not contain it, so that each build has the
-        // same bytes.
+        // The checkout directory can have any name, and reproducible builds omit it from the
+        // binary.
         None => "cored".to_owned(),
     };
     let modules = modules.split('/').filter(|module| !["lib", "main", "mod"].contains(module));
     Some(iter::once(&*package).chain(modules).collect::<Vec<_>>().join("::"))
 }
 
-/// The name of a function without types in angle brackets: `<Vec<T> as Extend<T>>::extend::<I>` is `Vec::extend`.
+/// Strips generic arguments and trait casts: `<Vec<T> as Extend<T>>::extend::<I>` becomes
+/// `Vec::extend`.
 fn brief(name: &str) -> String {
     let mut brief = String::new();
     // For each open bracket, whether its content is a part of the path.
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_without_types() {
+    fn generics_are_stripped_from_names() {
         for (name, expected) in [
             ("main", "main"),
             ("<Vec<T> as Extend<T>>::extend::<I>", "Vec::extend"),

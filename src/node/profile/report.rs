@@ -11,13 +11,12 @@ use prost::encoding::{bytes, string, uint64};
 use super::names::{Place, places};
 use crate::api::ProfileForm;
 
-/// What was sampled.
 pub(super) struct Profile {
-    /// The return addresses of each stack, the innermost first, and how often it was found.
+    /// The sample count for each stack. A stack is its return addresses, innermost first.
     pub(super) stacks: HashMap<Vec<u64>, u64>,
     pub(super) began_at: SystemTime,
     pub(super) took: Duration,
-    /// The CPU time of the process in this time.
+    /// Process CPU time used during the profile.
     pub(super) cpu: Duration,
 }
 
@@ -31,8 +30,8 @@ impl Profile {
         }
     }
 
-    /// A line for each stack: its functions, the outermost first, and the number of samples. Tools that draw flame
-    /// graphs read it.
+    /// The folded-stacks format that flame graph tools read: one line per stack, with its functions
+    /// outermost first and its sample count.
     fn text(&self, places: &HashMap<u64, Vec<Place>>) -> String {
         let mut lines = BTreeMap::<String, u64>::new();
         for (stack, count) in &self.stacks {
@@ -43,10 +42,10 @@ impl Profile {
         lines.iter().map(|(stack, count)| format!("{stack} {count}\n")).collect()
     }
 
-    /// The message `Profile` of pprof's `profile.proto`, compressed.
+    /// Encodes a gzipped `Profile` message of pprof's `profile.proto`.
     fn pprof(&self, places: &HashMap<u64, Vec<Place>>) -> Vec<u8> {
         let mut profile = Vec::new();
-        // Each text has a number. 0 is the empty one.
+        // The string table. Index 0 must be the empty string.
         let mut texts = HashMap::from([(String::new(), 0)]);
         let mut number = |text: &str| {
             let next = texts.len() as u64;
@@ -67,7 +66,8 @@ impl Profile {
             let function = numbers(&[(1, function), (2, name), (3, name), (4, file)]);
             bytes::encode(5, &function, &mut profile);
         }
-        // The kernel may send fewer signals than it was asked for, so a sample stands for its part of the CPU time.
+        // The kernel may deliver fewer signals than requested, so divide the measured CPU time
+        // among the samples.
         let period = nanos(self.cpu) / self.stacks.values().sum::<u64>().max(1);
         for (stack, count) in &self.stacks {
             let mut sample = Vec::new();
@@ -93,7 +93,7 @@ impl Profile {
     }
 }
 
-/// A message of numbers, each with the number of its field.
+/// Encodes a message of integer fields, given as (field number, value).
 fn numbers(fields: &[(u32, u64)]) -> Vec<u8> {
     let mut message = Vec::new();
     fields.iter().for_each(|(field, value)| uint64::encode(*field, value, &mut message));

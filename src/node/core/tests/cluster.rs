@@ -1,4 +1,4 @@
-//! Clusters of three members with different numbers of cores, in one process.
+//! Tests of in-process three-member clusters whose members have different core counts.
 
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
@@ -10,7 +10,7 @@ use crate::keys::KeyRange;
 use crate::peer;
 use crate::request::{Slice, SliceOutput};
 
-/// Runs three members, each until its `client` has completed. The client gets the member's number.
+/// Runs three members, each until its `client` completes. The client receives the member ID.
 fn run_cluster<F: Future<Output = ()> + 'static>(
     client: impl FnOnce(u64, Rc<RequestQueue>) -> F + Clone + Send + 'static,
 ) {
@@ -45,7 +45,7 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
     }
 }
 
-/// Waits until `clients` clients have called this, so that no member stops while others still need a quorum.
+/// A barrier for `clients` clients, so that no member stops while others still need a quorum.
 async fn together(done: &AtomicUsize, clients: usize) {
     done.fetch_add(1, SeqCst);
     while done.load(SeqCst) < clients {
@@ -54,7 +54,7 @@ async fn together(done: &AtomicUsize, clients: usize) {
 }
 
 #[test]
-fn members_answer_their_clients_alike() {
+fn every_member_serves_reads_and_writes() {
     const PUTS: i64 = 100;
     let done = Arc::new(AtomicUsize::new(0));
     run_cluster(move |member, queue| async move {
@@ -67,9 +67,10 @@ fn members_answer_their_clients_alike() {
     });
 }
 
-/// This holds for leader and followers: a range is pinned on one member, and only that member can read its slices.
+/// On leader and followers alike: a range is pinned on one member, and only that member can read
+/// its slices.
 #[test]
-fn each_member_reads_long_ranges_for_its_clients() {
+fn each_member_reads_large_ranges_locally() {
     let done = Arc::new(AtomicUsize::new(0));
     run_cluster(move |member, queue| async move {
         for n in 0..5 {
@@ -104,7 +105,7 @@ fn each_member_reads_long_ranges_for_its_clients() {
 }
 
 #[test]
-fn a_leader_that_ends_is_replaced() {
+fn a_leader_that_exits_is_replaced() {
     let (left, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     run_cluster(move |member, queue| async move {
         while !left.load(SeqCst) {
@@ -119,17 +120,17 @@ fn a_leader_that_ends_is_replaced() {
         }
         let (began, mut longest) = (Instant::now(), Duration::ZERO);
         for n in 0..100 {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             answered(&queue, put(format!("{member}-{n}"))).await;
-            longest = longest.max(asked.elapsed());
+            longest = longest.max(sent_at.elapsed());
         }
         println!("member {member}: 100 puts in {:?}, one in {longest:?}", began.elapsed());
         together(&done, 2).await;
     });
 }
 
-/// A member checks calls against the users and roles that it knows. So after a client has changed users, the member
-/// must know the change when the client's next call arrives.
+/// A member authorizes calls against its local users and roles, so it must know a client's auth
+/// change by the time that client's next call arrives.
 #[test]
 fn a_member_that_has_confirmed_a_revision_knows_all_users() {
     let done = Arc::new(AtomicUsize::new(0));
