@@ -1,10 +1,10 @@
-//! A thread for long work that must not run on an executor: building checkpoints, freeing large structures, copying
-//! the checkpoint of another member, and scrubbing (looking for damaged blocks). It makes pauses, unless somebody waits
-//! for its work. Its priority is not lower than that of the cores: on busy CPUs, writes would have to wait too long for a
-//! checkpoint.
+//! The background thread, for slow work that must not run on an executor: building checkpoints,
+//! freeing large structures, fetching a peer's checkpoint, and scrubbing (scanning for corrupt
+//! blocks). It throttles itself unless its result is awaited. Its priority is not lower than the
+//! cores', because on busy CPUs writes would then wait too long for a checkpoint.
 //!
-//! The cores load a checkpoint only at a start. So a member restarts after it has copied one, by the same steps as a
-//! member that stops.
+//! The cores only load a checkpoint at startup, so after fetching one the member shuts down
+//! gracefully and restarts.
 
 use std::error::Error;
 use std::io;
@@ -28,43 +28,42 @@ use crate::mvcc::base::Base;
 use crate::node::logging;
 use crate::peer::{self, Links};
 
-/// Time between two scrubs of the newest checkpoint. A scrub runs only while there are no jobs.
-const SCRUB_EVERY: Duration = Duration::from_secs(24 * 3600);
+/// Interval between scrubs of the latest checkpoint. Scrubbing only runs while there are no jobs.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Time between two attempts to copy a checkpoint of another member.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before retrying a failed checkpoint fetch.
+const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Pause between two blocks of a scrub: about 2.5 MB/s.
+/// Pause between scrubbed blocks, which gives about 2.5 MB/s.
 const SCRUB_PAUSE: Duration = Duration::from_millis(100);
 
-/// A job for the thread.
 #[derive(Debug)]
 pub(crate) enum Job {
     /// Build the next checkpoint.
     Build(Box<CheckpointBuild>),
     /// Free these structures.
     Drop(Vec<mvcc::Replaced>),
-    /// Copy the newest checkpoint of another member, which is at these URLs, and restart the process from it.
+    /// Fetch the latest checkpoint from the peer at these URLs, and restart from it.
     Fetch(NeedsCheckpoint, Vec<String>),
-    /// Replace the damaged checkpoint by the newest one of another member, which is at these URLs.
+    /// Replace the corrupt checkpoint with the latest one from the given peer, at these URLs.
     Repair(u64, Vec<String>),
-    /// The alarm about a checkpoint that was replaced is ended.
+    /// Remove the repair marker, now that the `CORRUPT` alarm has been cleared.
     ForgetRepair,
 }
 
-/// The checkpoint that was replaced by that of another member.
+/// Why the checkpoint was replaced with a peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Replaced {
-    /// It was too old: this member lacks entries that the other one has only in its checkpoint.
+    /// It was too old: the peer's log no longer has the entries that this member needs.
     Old,
-    /// It had damaged blocks.
+    /// It had corrupt blocks.
     Damaged,
 }
 
 /// The result of a [`Job::Build`]: the new image, or `None` if it failed.
 pub(crate) type Built = Option<Arc<Base>>;
 
-/// Sends jobs to the thread and receives results.
+/// A handle for sending jobs to the thread and receiving its results.
 #[derive(Clone)]
 pub(crate) struct Background {
     jobs: Sender<Job>,
@@ -75,11 +74,8 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    /// Starts the thread. It calls `ring` when there is a result to [take](Background::take), and `replaced` when it
-    /// has copied the checkpoint of another member. Then this one must restart.
-    ///
-    /// # Errors
-    /// The operating system refuses another thread.
+    /// Spawns the thread. It calls `ring` when there is a result to [take](Background::take), and
+    /// `replaced` after fetching a peer's checkpoint, in which case the member must restart.
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
@@ -98,9 +94,9 @@ impl Background {
         let is_copying = Arc::clone(&copying);
         thread::Builder::new().name("background".to_owned()).spawn(move || {
             yield_to_cores();
-            // Remove files that an earlier process left.
+            // Remove files left by an earlier process.
             checkpoints.tidy_up();
-            let mut scrub = Scrub { block: 0, due: Instant::now() + SCRUB_EVERY };
+            let mut scrub = Scrub { block: 0, due: Instant::now() + SCRUB_INTERVAL };
             loop {
                 // A job does not postpone the next scrub.
                 let wait = scrub.due.saturating_duration_since(Instant::now());
@@ -117,28 +113,29 @@ impl Background {
                         let built = run(&mut checkpoints, &build, &reserve);
                         drop(build);
                         publish.set(checkpoints.newest().cloned());
-                        // The queue is closed only when the process ends.
+                        // The queue is only closed when the process exits.
                         let _ = queue.push(built);
                         ring();
                     }
                     Job::Fetch(behind, urls) => {
                         if fetch(&mut checkpoints, &peers, behind, &urls) {
                             replaced(Replaced::Old);
-                            return refuse_builds(&received, &queue, &ring);
+                            return fail_builds(&received, &queue, &ring);
                         }
                         is_copying.store(false, Relaxed);
                     }
                     Job::Repair(member, urls) => {
                         if repair(&mut checkpoints, &peers, member, &urls) {
                             replaced(Replaced::Damaged);
-                            return refuse_builds(&received, &queue, &ring);
+                            return fail_builds(&received, &queue, &ring);
                         }
                         is_copying.store(false, Relaxed);
                     }
                     Job::ForgetRepair => checkpoints.forget_repair(),
                     Job::Drop(layers) => {
                         drop(layers);
-                        // All cores use the new image now, so files that only the old one needs can be removed.
+                        // All cores use the new image now, so files that only the old one needs can
+                        // be removed.
                         checkpoints.tidy_up();
                     }
                 }
@@ -147,7 +144,7 @@ impl Background {
         Ok(Background { jobs, built, newest, hurry, copying })
     }
 
-    /// Starts what the engine asks for.
+    /// Starts the jobs that the engine requested in `fx`.
     pub(crate) fn carry_out(&self, fx: &mut Effects, links: &Links) {
         if let Some(build) = fx.build.take() {
             self.hurry.end();
@@ -167,54 +164,52 @@ impl Background {
         }
     }
 
-    /// The member stops: all work is done at full speed from now on.
+    /// Disables throttling permanently, for shutdown.
     pub(crate) fn hurry(&self) {
         self.hurry.begin_for_good();
     }
 
-    /// Starts to copy a checkpoint, unless one is being copied already.
+    /// Queues a checkpoint fetch, unless one is already in progress.
     fn start_copy(&self, job: Job) {
         if !self.copying.swap(true, Relaxed) {
             self.push(job);
         }
     }
 
-    /// A handle that turns the throttling of builds off.
+    /// Returns a handle for disabling build throttling.
     pub(crate) fn hurry_handle(&self) -> Hurry {
         self.hurry.clone()
     }
 
-    /// The newest checkpoint, for backups and for other members.
+    /// The latest checkpoint, for backups and peers.
     pub(crate) fn newest(&self) -> Newest {
         self.newest.clone()
     }
 
-    /// Queues a job.
     pub(crate) fn push(&self, job: Job) {
-        // The thread ends only with the process.
+        // The thread runs until the process exits.
         let _ = self.jobs.send(job);
     }
 
-    /// Returns the result of a build that has finished.
+    /// Takes the result of a finished build.
     pub(crate) fn take(&self) -> Option<Built> {
         self.built.pop().ok()
     }
 }
 
-/// After a pause, the calling thread does not interrupt a core that runs on the same CPU. It still gets its share of the
-/// CPU.
+/// Switches the calling thread to `SCHED_BATCH`, so that it does not preempt a core when it wakes
+/// up. It still gets its fair share of the CPU.
 pub(super) fn yield_to_cores() {
-    // SAFETY: all zeros is a valid value. The call reads it, and changes the calling thread only. If it fails, the cores
-    // are interrupted more often.
+    // SAFETY: all zeros is a valid value. The call reads it, and changes the calling thread only.
+    // If it fails, the cores are interrupted more often.
     unsafe {
         let parameters: libc::sched_param = std::mem::zeroed();
         libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameters);
     }
 }
 
-/// The progress of the scrub.
 struct Scrub {
-    /// Number of the next block in the newest image.
+    /// Index of the next block in the latest image.
     block: usize,
     due: Instant,
 }
@@ -228,13 +223,13 @@ impl Scrub {
         (self.block, self.due) = if more {
             (self.block + 1, Instant::now() + SCRUB_PAUSE)
         } else {
-            (0, Instant::now() + SCRUB_EVERY)
+            (0, Instant::now() + SCRUB_INTERVAL)
         };
     }
 }
 
-/// Copies the newest checkpoint of another member, because this one lacks entries that the other one has only there.
-/// Returns whether that is done.
+/// Fetches a peer's latest checkpoint, because the entries that this member needs are no longer in
+/// the peer's log. Returns whether it succeeded.
 fn fetch(
     checkpoints: &mut Checkpoints,
     peers: &peer::Checkpoints,
@@ -242,10 +237,10 @@ fn fetch(
     urls: &[String],
 ) -> bool {
     let needs = checkpoints.needs().with(lane, kept);
-    copy(checkpoints, peers, (member, urls), &needs, "this member lacks old entries")
+    copy(checkpoints, peers, (member, urls), &needs, "this member is missing old entries")
 }
 
-/// Replaces the damaged checkpoint by the newest one of another member. Returns whether that is done.
+/// Replaces the corrupt checkpoint with a peer's latest. Returns whether it succeeded.
 fn repair(
     checkpoints: &mut Checkpoints,
     peers: &peer::Checkpoints,
@@ -253,14 +248,14 @@ fn repair(
     urls: &[String],
 ) -> bool {
     let needs = checkpoints.needs();
-    let is_done = copy(checkpoints, peers, (member, urls), &needs, "the checkpoint is damaged");
+    let is_done = copy(checkpoints, peers, (member, urls), &needs, "the checkpoint is corrupt");
     if is_done {
         checkpoints.note_repair();
     }
     is_done
 }
 
-/// Copies the newest checkpoint of another member, if that has what this one needs. Returns whether it did.
+/// Copies a peer's latest checkpoint if it satisfies `needs`. Returns whether it did.
 fn copy(
     checkpoints: &mut Checkpoints,
     peers: &peer::Checkpoints,
@@ -274,41 +269,41 @@ fn copy(
     };
     let mut socket = match peers.ask(member, urls, needs, false) {
         Ok(Some(socket)) => socket,
-        // The other member is still making the checkpoint. The engine asks again.
+        // The peer is still building the checkpoint. The engine will retry.
         Ok(None) => return false,
         Err(error) => {
             failed(&error);
-            thread::sleep(ASK_AGAIN);
+            thread::sleep(FETCH_RETRY_DELAY);
             return false;
         }
     };
-    tracing::info!(from, "{why}; copying the checkpoint of another one");
+    tracing::info!(from, "{why}; copying the checkpoint of another member");
     match checkpoints.receive(&mut socket) {
         Ok(revision) => tracing::info!(revision, "copied the checkpoint"),
         Err(error) => {
             // For example, the disk is full.
             failed(&error);
-            thread::sleep(ASK_AGAIN);
+            thread::sleep(FETCH_RETRY_DELAY);
             return false;
         }
     }
     true
 }
 
-/// Until this process ends, all builds fail: they would put the damaged blocks into a newer checkpoint than the one that
-/// was copied. Files are not removed either, because this process does not know the new ones.
-fn refuse_builds(jobs: &Receiver<Job>, built: &ConcurrentQueue<Built>, ring: &impl Fn()) {
+/// Fails all builds until the process exits: they would carry the corrupt blocks into a checkpoint
+/// that supersedes the fetched one. No files are removed either, because this process does not know
+/// about the new ones.
+fn fail_builds(jobs: &Receiver<Job>, built: &ConcurrentQueue<Built>, ring: &impl Fn()) {
     for job in jobs {
         if let Job::Build(_) = job {
-            // The queue is closed only when the process ends.
+            // The queue is only closed when the process exits.
             let _ = built.push(None);
             ring();
         }
     }
 }
 
-/// Replaces this process by a new one with the same process id, program, flags and environment (`exec`). Returns only
-/// if that fails.
+/// Re-executes this binary with the same PID, arguments and environment. Only returns on failure.
 pub(crate) fn restart() -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
@@ -319,7 +314,7 @@ pub(crate) fn restart() -> io::Error {
 fn run(checkpoints: &mut Checkpoints, build: &CheckpointBuild, reserve: &DiskReserve) -> Built {
     let began = Instant::now();
     let built = match checkpoints.build(build) {
-        // The disk is full. Try again with the space of the reserve.
+        // The disk is full. Release the reserve and retry.
         Err(error) if error.is_full() && reserve.give_back() => checkpoints.build(build),
         built => built,
     };
@@ -337,7 +332,7 @@ fn run(checkpoints: &mut Checkpoints, build: &CheckpointBuild, reserve: &DiskRes
             Some(found.base)
         }
         Err(error) => {
-            tracing::error!(error = %error, "cannot make a checkpoint; the logs are kept and it is tried again");
+            tracing::error!(error = %error, "cannot make a checkpoint; keeping the logs and retrying later");
             None
         }
     }

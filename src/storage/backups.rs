@@ -1,6 +1,6 @@
-//! Backups: streams the newest checkpoint, as it is or converted to [`etcd`]'s format. A slow client or disk does not
-//! block other tasks: the native format is read through the executor, and a thread converts. The checksum of each block
-//! is checked before the block is sent.
+//! Streams the latest checkpoint as a backup, either natively or converted to [`etcd`]'s format. A
+//! slow client or disk does not block other tasks: the native format is read asynchronously, and
+//! conversion runs on its own thread. Each block's checksum is verified before it is sent.
 
 mod etcd;
 
@@ -19,19 +19,18 @@ use crate::checkpoint::{ALIGN_BYTES, Snapshot};
 use crate::mvcc::base::BlockRef;
 use crate::runtime::File;
 
-/// Most backups that a member sends at the same time. Each one keeps the blocks of its checkpoint on the disk.
+/// Maximum concurrent backups per member. Each one pins its checkpoint's blocks on disk.
 const READING_MAX: usize = 16;
 
-/// Counts towards [`READING_MAX`] until it is dropped.
+/// Counts toward [`READING_MAX`] until dropped.
 type Slot = Weak<(Mutex<Option<Found>>, Condvar)>;
 
-/// The newest checkpoint. The background thread sets it. Each backup that is being read has a weak reference to it, which
-/// only serves to count them.
+/// The latest checkpoint, published by the background thread. Each backup in progress holds a weak
+/// reference, used only to count them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Newest(Arc<(Mutex<Option<Found>>, Condvar)>);
 
 impl Newest {
-    /// Sets the newest checkpoint.
     pub(crate) fn set(&self, found: Option<Found>) {
         *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = found;
         self.0.1.notify_all();
@@ -41,8 +40,8 @@ impl Newest {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the newest checkpoint as soon as `is_enough` is true for it; `None` if that takes longer than `within`.
-    /// Blocks the thread.
+    /// Blocks until the latest checkpoint satisfies `is_enough`, and returns it. Returns `None`
+    /// after the timeout `within`.
     pub(crate) fn wait_for(
         &self,
         within: Duration,
@@ -59,7 +58,7 @@ impl Newest {
     }
 }
 
-/// Opens backups of the newest checkpoint in a directory.
+/// Serves backups of a directory's latest checkpoint.
 pub(crate) struct Backups {
     path: PathBuf,
     newest: Newest,
@@ -98,16 +97,18 @@ impl Source for Backups {
     }
 }
 
-/// A backup in the native format that is being read.
+/// A native-format backup in progress.
 struct Reading {
     _slot: Slot,
     path: PathBuf,
-    /// Its image keeps the blocks on the disk: files are removed, and holes are punched, only for images without users.
+    /// Holding the image pins its blocks: files are only removed, and holes only punched, for
+    /// unused images.
     found: Found,
     head: Option<Bytes>,
-    /// Number of the next block.
+    /// Index of the next block.
     next: usize,
-    /// The file of the last block, with its number. Only this one is open, because a checkpoint can have many files.
+    /// The number and handle of the last block's file. Only one is kept open, because a checkpoint
+    /// can have many files.
     file: Option<(u64, File)>,
     len_bytes: u64,
 }
@@ -131,7 +132,7 @@ impl Reading {
             }
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => {
-                let what = format!("the block at {} of file {} is damaged", row.offset, row.file);
+                let what = format!("the block at {} of file {} is corrupt", row.offset, row.file);
                 Err(io::Error::new(io::ErrorKind::InvalidData, what))
             }
         }

@@ -1,14 +1,15 @@
-//! The checkpoint files of a data directory. A new checkpoint is written while the member runs, read back and compared,
-//! renamed into place and mapped. Files that are no longer needed are removed.
+//! Manages a data directory's checkpoint files. A new checkpoint is written while the member runs,
+//! read back and verified, renamed into place, and mapped. Obsolete files are then removed.
 //!
 //! ```text
-//! NNNNNNNNNNNN.manifest       checkpoint N; the newest one counts; renamed to this when all its blocks are durable
+//! NNNNNNNNNNNN.manifest       checkpoint N; the highest N is used; gets this name once its blocks are durable
 //! NNNNNNNNNNNN.blocks         blocks that checkpoint N wrote; later manifests may refer to them, too
-//! NNNNNNNNNNNN.manifest.new   incomplete; removed at the next start, with block files that no manifest refers to
+//! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced block files
 //! ```
 //!
-//! A block file does not change once a manifest refers to it, but blocks that no image needs any more become holes. A
-//! file that the newest manifest does not refer to is removed when it is not mapped any more.
+//! A block file is immutable once a manifest refers to it, except that holes are punched for blocks
+//! that no image needs. A file that the latest manifest does not refer to is removed once it is
+//! unmapped.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -40,21 +41,20 @@ mod shed;
 pub(crate) use block_file::Hurry;
 use block_file::{BlockFile, Pace};
 
-/// Name of the directory in the data directory.
 pub(crate) const DIRECTORY: &str = "checkpoint";
 
 const MANIFEST: &str = "manifest";
 const BLOCKS: &str = "blocks";
 const NEW: &str = "manifest.new";
 
-/// Bytes of one write. A write of the log may have to wait for one of these, so they are small.
+/// Size of one write. Kept small, because a WAL write may have to wait behind it.
 const WRITE_BYTES: usize = 128 << 10;
 
-/// Throttling: after each piece of work the thread sleeps this many times as long as the work took. When the cores are
-/// busy, the work takes longer, and so do the pauses.
+/// Throttling factor: after each unit of work the thread sleeps this many times as long as the work
+/// took. When the cores are busy, both the work and the pauses get longer.
 const PAUSE: u32 = 2;
 
-/// With more block files than this, the blocks of the files with the fewest live bytes are copied to the new file.
+/// Above this many block files, those with the fewest live bytes are merged into the new file.
 const FILES_MAX: usize = 32;
 
 /// A checkpoint whose blocks are mapped.
@@ -64,32 +64,20 @@ pub(crate) struct Found {
     pub base: Arc<Base>,
 }
 
-/// Why a checkpoint was not made. The previous one stays valid.
+/// An error building a checkpoint. The previous one remains valid.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BuildError {
-    /// A file operation failed.
     #[error("{path}: {source}")]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The previous image is damaged, in a block that the new one needs.
+    Io { path: PathBuf, source: io::Error },
+    /// A block of the previous image that the new one needs is corrupt.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
-    /// The disk returned other bytes than were written.
+    /// A block read back differently from how it was written.
     #[error("{path}: the block at {offset} reads back differently from what was written")]
-    ReadBack {
-        /// The file.
-        path: PathBuf,
-        /// Offset of the block.
-        offset: u64,
-    },
+    ReadBack { path: PathBuf, offset: u64 },
 }
 
 impl BuildError {
-    /// Whether the disk was full.
     pub(crate) fn is_full(&self) -> bool {
         matches!(self, BuildError::Io { source, .. } if is_full(source))
     }
@@ -100,29 +88,29 @@ type Made = (Manifest, BTreeMap<u64, Mapped>, Base);
 
 /// The checkpoints of one data directory.
 pub(crate) struct Checkpoints {
-    /// The directory `member`, by name and open.
+    /// The `member` directory's path and open handle.
     data_dir: PathBuf,
     opened: File,
     path: PathBuf,
     identity: Identity,
     newest: Option<Found>,
     next: u64,
-    /// Block files of the newest image.
+    /// The latest image's block files.
     files: BTreeMap<u64, Mapped>,
     /// Earlier images that may still be in use.
     older: Vec<Weak<Base>>,
-    /// Block files of earlier images only. They must not be truncated while they are mapped.
+    /// Block files used only by earlier images. They must not be truncated while mapped.
     retired: BTreeMap<u64, Weak<dyn Image>>,
     hurry: Hurry,
 }
 
 impl Checkpoints {
-    /// Opens the directory, which is made if it is missing, and the newest checkpoint in it. Files that an interrupted
-    /// process left are removed later by [`Checkpoints::tidy_up`], because that may take long.
+    /// Opens the checkpoint directory, creating it if needed, and loads the latest checkpoint.
+    /// Leftovers from an interrupted process are removed later by [`Checkpoints::tidy_up`], because
+    /// that can be slow.
     ///
-    /// # Errors
-    /// [`Failure::Directory`], [`Failure::Checkpoint`], [`Failure::NewerFormat`], [`Failure::NotOurs`]. If the newest
-    /// checkpoint is damaged, an older one cannot replace it: the logs no longer hold what came between them.
+    /// Fails if the latest checkpoint is corrupt. An older one cannot be used instead, because the
+    /// logs no longer cover the gap.
     pub(crate) fn open(data_dir: &Path, identity: &Identity) -> Result<Checkpoints, Failure> {
         let path = data_dir.join(DIRECTORY);
         let directory = |source| Failure::Directory { path: path.clone(), source };
@@ -132,15 +120,13 @@ impl Checkpoints {
             }
             _ => sync_directory(data_dir).map_err(directory)?,
         }
-        // The last process may have ended just after it renamed the manifest, and this one removes what that replaces.
+        // The previous process may have crashed right after renaming the manifest. Make the rename
+        // durable before removing the files that it supersedes.
         sync_directory(&path).map_err(directory)?;
         Checkpoints::read(data_dir, identity)
     }
 
-    /// Opens the newest checkpoint of the directory, if there is one, and changes nothing.
-    ///
-    /// # Errors
-    /// As [`Checkpoints::open`].
+    /// Like [`Checkpoints::open`], but changes nothing on disk.
     pub(crate) fn read(data_dir: &Path, identity: &Identity) -> Result<Checkpoints, Failure> {
         let path = data_dir.join(DIRECTORY);
         let names = match list(&path) {
@@ -164,7 +150,8 @@ impl Checkpoints {
         match newest.max() {
             Some(number) => checkpoints.newest = Some(checkpoints.load(number)?),
             None if identity.checkpoint => {
-                let why = "no manifest is there, though this member has made one".to_owned();
+                let why =
+                    "the manifest is missing, although this member has written one".to_owned();
                 return Err(Failure::Checkpoint { path: checkpoints.path, why });
             }
             None => {}
@@ -172,10 +159,7 @@ impl Checkpoints {
         Ok(checkpoints)
     }
 
-    /// The state of the newest checkpoint, on which recovery replays the logs.
-    ///
-    /// # Errors
-    /// [`Failure::Checkpoint`] when its control state is invalid.
+    /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
     pub(crate) fn state(&self) -> Result<CheckpointState, Failure> {
         let Some(Found { manifest, .. }) = &self.newest else {
             return Ok(CheckpointState::default());
@@ -191,7 +175,6 @@ impl Checkpoints {
         })
     }
 
-    /// The newest checkpoint.
     pub(crate) fn newest(&self) -> Option<&Found> {
         self.newest.as_ref()
     }
@@ -210,7 +193,7 @@ impl Checkpoints {
             return Err(Failure::NotOurs { path: self.path.clone(), why });
         }
         if manifest.cuts.len() != usize::from(self.identity.lanes) {
-            return Err(damaged(format!("it is of {} lanes", manifest.cuts.len())));
+            return Err(damaged(format!("it has {} lanes", manifest.cuts.len())));
         }
         let files = self.map(&manifest.blocks).map_err(|error| damaged(error.to_string()))?;
         let base = Base::open(manifest.at, manifest.blocks.clone(), files.clone());
@@ -219,23 +202,20 @@ impl Checkpoints {
         Ok(Found { manifest: Arc::new(manifest), base })
     }
 
-    /// Makes the next checkpoint. It is durable and was read back when this returns. Files that are no longer needed
-    /// stay until [`Checkpoints::tidy_up`].
-    ///
-    /// # Errors
-    /// [`BuildError`]. Files of the failed attempt that cannot be removed now are removed by [`Checkpoints::tidy_up`].
+    /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
+    /// and any leftovers of a failed attempt, stay until [`Checkpoints::tidy_up`].
     pub(crate) fn build(&mut self, build: &CheckpointBuild) -> Result<Found, BuildError> {
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
-        // Numbers are not reused, because the manifest of a failed attempt may exist already.
+        // Never reuse a number: a failed attempt may have left its manifest behind.
         let number = self.next;
         self.next += 1;
-        let made = self.make(number, build);
-        if made.is_err()
+        let result = self.make(number, build);
+        if result.is_err()
             && let Err(error) = self.discard(number)
         {
             tracing::warn!(%error, number, "cannot remove what is left of a checkpoint");
         }
-        let (manifest, files, base) = made?;
+        let (manifest, files, base) = result?;
         self.note()?;
         for (file, mapped) in std::mem::replace(&mut self.files, files) {
             if !self.files.contains_key(&file) {
@@ -249,7 +229,8 @@ impl Checkpoints {
         Ok(found)
     }
 
-    /// Fails if an operator has moved the directory `member`. Another one may be in its place, for the next start.
+    /// Fails if an operator has moved the `member` directory. Its path may now hold another
+    /// directory, intended for the next startup.
     fn check_in_place(&self) -> io::Result<()> {
         match files::is_same(&self.opened, &self.data_dir)? {
             true => Ok(()),
@@ -257,12 +238,14 @@ impl Checkpoints {
         }
     }
 
-    /// Sets the identity that the file has now: logs may have been made since this directory was opened.
+    /// Updates the cached identity, which changes if logs are created after this directory was
+    /// opened.
     pub(crate) fn set_identity(&mut self, identity: &Identity) {
         self.identity.clone_from(identity);
     }
 
-    /// Records in the identity file that there is a checkpoint. From now on the member does not start without one.
+    /// Records in the identity file that a checkpoint exists. From then on, startup fails without
+    /// one.
     fn note(&mut self) -> Result<(), BuildError> {
         if !self.identity.checkpoint {
             let noted = Identity { checkpoint: true, ..self.identity.clone() };
@@ -289,8 +272,9 @@ impl Checkpoints {
         Ok((manifest, files, base))
     }
 
-    /// Removes the files of a failed attempt, because on a full disk the next one needs the space. The manifest is
-    /// removed first, at once and durably: a start that finds a manifest needs it whole, and its blocks.
+    /// Removes the files of a failed attempt, because on a full disk the next attempt needs the
+    /// space. The manifest is removed first, atomically and durably: startup requires any manifest
+    /// it finds to be complete, along with its blocks.
     fn discard(&self, number: u64) -> io::Result<()> {
         let remove = |kind| match shed::remove(&self.name(number, kind), &mut self.pace()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -304,7 +288,8 @@ impl Checkpoints {
         remove(NEW)
     }
 
-    /// Removes files and blocks that are no longer needed. An error is only logged: it wastes disk space, no more.
+    /// Removes obsolete files and blocks. Errors are only logged, since they merely waste disk
+    /// space.
     pub(crate) fn tidy_up(&mut self) {
         if let Err(error) = self.tidy() {
             tracing::warn!(%error, path = %self.path.display(), "cannot tidy up checkpoints");
@@ -335,10 +320,10 @@ impl Checkpoints {
         Ok(rows)
     }
 
-    /// Reads the blocks in the new file `number` and checks them, so that no core has to. The file was written with
-    /// `O_DIRECT`, so it is not in the page cache and is read from the disk. This read fills the cache: when the cores
-    /// switch to the new image, its new blocks are in memory, as most of the old ones were. If the image is larger
-    /// than memory, only the columns by which keys are found are kept.
+    /// Reads back and validates the blocks of the new file `number`, so that no core has to. The
+    /// file was written with `O_DIRECT`, so this reads from the disk. It also warms the page cache:
+    /// when the cores switch to the new image, its new blocks are in memory, as most of the old
+    /// ones were. If the image exceeds memory, only the key lookup columns are cached.
     fn read_back(&self, number: u64, base: &Base) -> Result<(), BuildError> {
         let is_new = |(_, row): &(usize, &BlockRef)| row.file == number;
         let mut new = base.blocks().iter().enumerate().filter(is_new).peekable();
@@ -366,12 +351,10 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Reads block `number` of the newest image from the disk, past the page cache, and checks it. Returns whether
-    /// there is such a block. A damaged block is reported as a fault of the image at once, even if readers still have
-    /// a good copy in the page cache: after a restart they would not.
-    ///
-    /// # Errors
-    /// [`BuildError`]: the block cannot be read, or its checksum is wrong.
+    /// Reads and verifies block `number` of the latest image, bypassing the page cache. Returns
+    /// `false` if there is no such block. A corrupt block is immediately reported as a fault of the
+    /// image, even if readers still have a good cached copy, because after a restart they would
+    /// not.
     pub(crate) fn scrub(&self, number: usize) -> Result<bool, BuildError> {
         let Some(Found { manifest, base }) = &self.newest else { return Ok(false) };
         let Some(row) = manifest.blocks.get(number) else { return Ok(false) };
@@ -389,7 +372,8 @@ impl Checkpoints {
         Ok(true)
     }
 
-    /// If there are more than [`FILES_MAX`] files, copies the blocks of those with the fewest live bytes.
+    /// If there are more than [`FILES_MAX`] files, moves the blocks of those with the fewest live
+    /// bytes to `into`.
     fn gather(
         &self,
         rows: &mut [BlockRef],
@@ -410,7 +394,7 @@ impl Checkpoints {
                 bytes.will_read(row.part());
                 let block = &bytes.bytes()[row.part()];
                 if crc32c::crc32c(block) != row.crc {
-                    // Reading the image reports the damaged block with more detail.
+                    // Reading through the image reports the corrupt block in more detail.
                     base.touch(&crate::keys::KeyRange::all())?;
                     return Err(BuildError::ReadBack {
                         path: self.name(file, BLOCKS),
@@ -429,7 +413,7 @@ impl Checkpoints {
         files::replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
     }
 
-    /// Maps the files of these blocks. Files that are mapped already are shared.
+    /// Maps the files that hold these blocks, reusing existing mappings.
     fn map(&self, rows: &[BlockRef]) -> io::Result<BTreeMap<u64, Mapped>> {
         let mut files = BTreeMap::new();
         for row in rows {
@@ -445,8 +429,8 @@ impl Checkpoints {
         Ok(files)
     }
 
-    /// Removes files that the newest manifest does not refer to and that are not mapped. Punches holes where neither
-    /// the newest manifest nor an image in use has a block.
+    /// Removes files that are neither referenced by the latest manifest nor mapped, and punches
+    /// holes for blocks that neither the latest manifest nor a live image uses.
     fn tidy(&mut self) -> io::Result<()> {
         self.check_in_place()?;
         let mut pace = self.pace();
@@ -481,7 +465,7 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// A handle that turns throttling off.
+    /// Returns a handle for disabling throttling.
     pub(crate) fn hurry(&self) -> Hurry {
         self.hurry.clone()
     }
@@ -503,20 +487,14 @@ fn named(path: &Path, number: u64, kind: &str) -> PathBuf {
     path.join(format!("{number:012}.{kind}"))
 }
 
-/// The path of block file `number`.
 pub(crate) fn block_file(path: &Path, number: u64) -> PathBuf {
     named(path, number, BLOCKS)
 }
 
-/// The path of manifest `number`.
 pub(crate) fn manifest_file(path: &Path, number: u64) -> PathBuf {
     named(path, number, MANIFEST)
 }
 
-/// Reads the manifest of a checkpoint.
-///
-/// # Errors
-/// [`Failure::Directory`], [`Failure::NewerFormat`], [`Failure::Checkpoint`].
 pub(crate) fn read_manifest(path: &Path) -> Result<Manifest, Failure> {
     let path = || path.to_owned();
     let bytes = fs::read(path()).map_err(|source| Failure::Directory { path: path(), source })?;
@@ -528,7 +506,7 @@ pub(crate) fn read_manifest(path: &Path) -> Result<Manifest, Failure> {
     })
 }
 
-/// The numbers of all checkpoints in the directory, which may be missing.
+/// Lists the numbers of all published checkpoints. A missing directory counts as empty.
 pub(crate) fn published(path: &Path) -> io::Result<Vec<u64>> {
     let mut found = match list(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -539,7 +517,7 @@ pub(crate) fn published(path: &Path) -> io::Result<Vec<u64>> {
     Ok(found.into_iter().map(|(number, _)| number).collect())
 }
 
-/// Number and kind of all checkpoint files in the directory.
+/// Lists the number and extension of every checkpoint file.
 fn list(path: &Path) -> io::Result<Vec<(u64, String)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(path)? {
@@ -560,31 +538,31 @@ fn failed_in(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {
 }
 
 fn map(path: &Path) -> io::Result<Mapped> {
-    // SAFETY: this process has locked the data directory. It changes only those parts of a published block file that
-    // no image in use refers to.
+    // SAFETY: this process has locked the data directory. It changes only those parts of a
+    // published block file that no image in use refers to.
     let map = unsafe { MappedFile::open(path) };
     let map =
         map.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     Ok(Arc::new(map))
 }
 
-/// Whether this error of a read means that the file is damaged. Others, for example too many open files, say nothing
-/// about it.
+/// Returns whether a read error indicates corruption. Other errors, such as too many open files,
+/// say nothing about the data.
 fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{NotFound, UnexpectedEof};
-    // Past the page cache, a bad sector is `ENODATA`. File systems have errors of their own for wrong checksums.
+    // With direct I/O a bad sector yields `ENODATA`. File systems use various codes for checksum
+    // mismatches.
     let of_disk =
         [libc::EIO, libc::ENODATA, libc::EREMOTEIO, libc::EILSEQ, libc::EBADMSG, libc::EUCLEAN];
     matches!(error.kind(), NotFound | UnexpectedEof)
         || error.raw_os_error().is_some_and(|code| of_disk.contains(&code))
 }
 
-/// Reads a block and checks it.
 fn compare(file: &File, path: &Path, row: &BlockRef) -> Result<(), BuildError> {
     read_block(file, path, row).map(drop)
 }
 
-/// Reads a block with the padding after it, and checks its checksum.
+/// Reads a block, including its padding, and verifies its checksum.
 fn read_block(file: &File, path: &Path, row: &BlockRef) -> Result<Buffer, BuildError> {
     let len = row.len as usize;
     let mut buffer = Buffer::zeroed(len.next_multiple_of(ALIGN_BYTES as usize));

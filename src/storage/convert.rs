@@ -1,4 +1,4 @@
-//! Converts a data directory of etcd in place, before a start opens it. [`source`] decides whether that is safe.
+//! Converts an etcd data directory in place, at startup. [`source`] decides whether that is safe.
 //!
 //! ```text
 //! prepare   restore snap/db into member/converting/; link it as snap/etcd-original/db
@@ -7,8 +7,9 @@
 //!           move checkpoint and identity into member/; remove member/converting/
 //! ```
 //!
-//! Before the commit, etcd can still start, so a start after a crash prepares again. After it, etcd cannot start, and a
-//! start after a crash only finishes. No existing directory is renamed: each may be a mount point or a symbolic link.
+//! Before the commit etcd can still start, so after a crash the conversion starts over. After the
+//! commit etcd cannot start, and after a crash only the last step is redone. No existing directory
+//! is renamed, because any of them may be a mount point or a symbolic link.
 
 mod source;
 #[cfg(test)]
@@ -28,7 +29,7 @@ use crate::mvcc::build::Builder;
 use crate::node::Failure;
 use source::Source;
 
-/// A data directory in `member`, in which the new files are built.
+/// The staging directory inside `member`, where the new files are built.
 const STAGING: &str = "converting";
 
 /// The subdirectory of `snap` and of the WAL directory that keeps etcd's files.
@@ -37,9 +38,9 @@ const ORIGINAL: &str = "etcd-original";
 /// Converts the data directory if it is etcd's, or finishes an interrupted conversion.
 ///
 /// # Errors
-/// - [`Failure::Etcd`] if it has data of etcd that cannot be converted; [`Failure::Locked`] while etcd runs on it;
-///   [`Failure::Preview`]. Nothing has changed then.
-/// - [`Failure::Directory`]. The next call continues.
+/// - [`Failure::Etcd`] if the etcd data cannot be converted, [`Failure::Locked`] while etcd is
+///   using it, or [`Failure::Preview`]. Nothing has changed in these cases.
+/// - [`Failure::Directory`]. The next call resumes the conversion.
 pub(crate) fn convert(config: &Config) -> Result<(), Failure> {
     let member = data_dir::member_dir(&config.data_dir)?;
     let staging = member.join(STAGING);
@@ -89,7 +90,8 @@ fn prepare(config: &Config, source: &Source) -> Result<(), Failure> {
     keep_db(&member.join(DB), &original).map_err(failed(&original))
 }
 
-/// Gives the database a second name in the directory `original`, or copies it if the file system has no hard links.
+/// Hard-links the database into the directory `original`, or copies it if hard links are
+/// unsupported.
 fn keep_db(db: &Path, original: &Path) -> io::Result<()> {
     let kept = original.join("db");
     files::make_directory(original)?;
@@ -102,7 +104,7 @@ fn keep_db(db: &Path, original: &Path) -> io::Result<()> {
     files::sync_directory(original)
 }
 
-/// Idempotent.
+/// Runs the steps after the commit. Idempotent.
 fn finish(config: &Config) -> Result<(), Failure> {
     let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
     let (snap, staging) = (member.join(SNAP), member.join(STAGING));
@@ -127,7 +129,7 @@ fn finish(config: &Config) -> Result<(), Failure> {
     steps().map_err(failed(&member))
 }
 
-/// Moves the entries of a directory that are etcd's into its subdirectory [`ORIGINAL`].
+/// Moves etcd's entries in `directory` into its [`ORIGINAL`] subdirectory.
 fn set_aside(directory: &Path, is_etcds: impl Fn(&str) -> bool) -> io::Result<()> {
     let original = directory.join(ORIGINAL);
     files::make_directory(&original)?;
@@ -135,7 +137,7 @@ fn set_aside(directory: &Path, is_etcds: impl Fn(&str) -> bool) -> io::Result<()
     etcds.try_for_each(|name| move_into(&original, &directory.join(name)))
 }
 
-/// Renames durably.
+/// Durably moves `path` into `directory`.
 fn move_into(directory: &Path, path: &Path) -> io::Result<()> {
     files::step()?;
     fs::rename(path, directory.join(path.file_name().expect("a name was joined")))?;
@@ -143,7 +145,7 @@ fn move_into(directory: &Path, path: &Path) -> io::Result<()> {
     files::sync_directory(path.parent().expect("a name was joined"))
 }
 
-/// The sorted names in a directory; none if it is missing.
+/// Lists a directory's entries, sorted. A missing directory counts as empty.
 fn names(directory: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     if directory.is_dir() {
@@ -165,11 +167,12 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
     move |source| Failure::Directory { path, source }
 }
 
-/// Shell commands that undo a conversion, even if cored has not created its logs. The database comes last, so etcd cannot start earlier.
+/// Shell commands that undo a conversion, even if cored has not created its logs yet. The database
+/// is moved last, so etcd cannot start on a partly restored directory.
 fn way_back(config: &Config) -> String {
     let (member, wal) = (quoted(config.member_dir()), quoted(&config.wal_dir));
     let checkpoint = checkpoints::DIRECTORY;
-    // An earlier return to etcd has left its own directory.
+    // An earlier rollback may have left its own directory.
     let mut paths =
         (1u64..).map(|number| config.data_dir.join(format!("{MEMBER_DIR}.cored.{number}")));
     let aside = quoted(paths.find(|path| !path.exists()).expect("one is unused"));
@@ -181,7 +184,8 @@ fn way_back(config: &Config) -> String {
     )
 }
 
-/// The error for a directory that is not converted, with the commands that move its data by way of a snapshot.
+/// Builds the error for a directory that cannot be converted, with commands that migrate its data
+/// through a snapshot.
 fn rejected(config: &Config, why: String) -> Failure {
     let list = |urls: &[Url], prefix: &str| {
         urls.iter().map(|url| format!("{prefix}{url}")).collect::<Vec<_>>().join(",")
@@ -201,7 +205,7 @@ fn rejected(config: &Config, why: String) -> Failure {
     Failure::Etcd { path: config.data_dir.clone(), why, commands }
 }
 
-/// A word for the shell.
+/// Quotes a word for the shell, if needed.
 fn quoted(word: impl Into<PathBuf>) -> String {
     let word = word.into().display().to_string();
     match word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-=:,".contains(it)) {

@@ -1,29 +1,30 @@
-//! The data directory: creates it, locks it, and reads and writes the identity of the member.
+//! Creates and locks the data directory, and reads and writes the member's identity file.
 //!
-//! As in etcd, all state is in its subdirectory `member`, which operators move, archive and remove. Other files in the
-//! data directory are ignored. `docs/formats.md` lists the content of `member`.
+//! As in etcd, all state lives in the `member` subdirectory, which operators may move, archive or
+//! remove. Other files in the data directory are ignored. `docs/formats.md` lists the contents of
+//! `member`.
 //!
-//! The file `identity` has lines `key: value`. The last line is the crc32c of the lines before it:
+//! The `identity` file consists of `key: value` lines. The last is the crc32c of those before it:
 //!
 //! ```text
 //! cored: member
 //! format: 4                     see `release::IDENTITIES`
 //! cluster: cdf818194e3a8c32     16 hexadecimal digits
 //! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
-//! mark: 5be1f0c98d21a743        random number of this directory
-//! lanes: 2                      fixed from now on
-//! logs: 2                       logs 0…1 exist; a start without one of them is refused
-//! checkpoint: made              there is a checkpoint; a start without one is refused
-//! name: default                 --name at the first start
-//! members: [{"id":…}, …]        not if the member was created without others; JSON
-//! configuration: 3              version of that list, if the member joined a cluster or was forced to leave one
-//! birth: 77aa12e00c3b94d1       mark of the new cluster, if the member was forced to leave one
+//! mark: 5be1f0c98d21a743        the random directory ID
+//! lanes: 2                      never changes
+//! logs: 2                       logs 0…1 exist; startup fails if one is missing
+//! checkpoint: made              a checkpoint exists; startup fails if it is missing
+//! name: default                 --name at first startup
+//! members: [{"id":…}, …]        JSON; omitted if created as a single member
+//! configuration: 3              membership version, after joining or --force-new-cluster
+//! birth: 77aa12e00c3b94d1       the new incarnation ID, after --force-new-cluster
 //! check: 1a2b3c4d
 //! ```
 //!
-//! The file is replaced as a whole: a new file is written and synced, it gets the name of the old
-//! one, and the directory is synced. The members are those at the first start, or only this one after
-//! `--force-new-cluster`. Later changes are in the logs and in the checkpoint.
+//! The file is replaced atomically: write and sync a new file, rename it, and sync the directory.
+//! `members` is the membership at first startup, or just this member after `--force-new-cluster`.
+//! Later changes are stored in the logs and the checkpoint.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -45,62 +46,62 @@ use crate::redo::Configuration;
 use crate::release::{IDENTITIES, Release};
 use crate::replay::Start;
 
-/// The format that this release writes, and the newest one that it reads.
+/// The format that this release writes, and the latest that it reads.
 const FORMAT: u8 = Release::OLDEST.newest(IDENTITIES);
 const FORMAT_MAX: u32 = Release::OWN.newest(IDENTITIES) as u32;
 
 /// The oldest format that this release reads.
 const FORMAT_MIN: u32 = 4;
 
-/// By default a new single member has one lane for each core, at most this many.
+/// A new single member defaults to one lane per core, up to this many.
 const LANES_DEFAULT_MAX: u16 = 16;
 
-/// Default number of lanes in a cluster. All members must have the same number, so it cannot depend
-/// on the cores: a member with fewer cores runs several lanes on each. Eight lanes let eight cores
-/// write. On a small machine they cost little, because all lanes of a core share one disk write and
-/// one message to each member per turn.
+/// The default lane count for a cluster. It must be the same on all members, so it cannot depend on
+/// the core count; a member with fewer cores runs several lanes per core. Eight lanes let eight
+/// cores write. They cost little on a small machine, because a core's lanes share one disk write
+/// and one message per peer in each turn.
 const LANES_OF_CLUSTER: u16 = 8;
 
 pub(super) const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
 const LOCK: &str = "lock";
 
-/// etcd's directory for its database, and the database.
+/// etcd's database directory and database file.
 pub(super) const SNAP: &str = "snap";
 pub(super) const DB: &str = "snap/db";
 const DB_NEW: &str = "snap/db.new";
 
-/// The content of `member/snap/db`. Scripts test for that file to learn whether a member has data. etcd opens it before it writes
-/// anything, and exits because it is not a database. Without it, etcd could start with an empty store.
+/// The contents of `member/snap/db`. Scripts test for this file to see whether a member has data.
+/// etcd opens it before writing anything, and exits because it is not a database. Without it, etcd
+/// could start with an empty store.
 ///
-/// The text is part of the format: a start takes any other content for a database of etcd.
+/// The text is part of the format: any other content is treated as an etcd database.
 pub const DB_PLACEHOLDER: &str = "This member's data is in cored's format, which etcd cannot read. This file is no \
     backup: use `etcdctl snapshot save`, or archive the whole directory `member` of a stopped member.\n";
 
-/// The content of the identity file.
+/// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// The cluster's number.
     pub cluster: u64,
-    /// The member's number, never 0.
+    /// The member ID, never 0.
     pub member: u64,
-    /// Distinguishes this directory from all others, also of the same member.
+    /// The directory ID, which distinguishes this directory from all others, even those of the same
+    /// member.
     pub mark: u64,
-    /// Number of lanes.
     pub lanes: u16,
     /// Logs 0 to `logs - 1` exist.
     pub logs: u16,
-    /// Whether there is a checkpoint. Then the logs alone are not complete.
+    /// Whether a checkpoint exists, in which case the logs alone are incomplete.
     pub checkpoint: bool,
-    /// `--name` when the directory was made.
+    /// `--name` when the directory was created.
     pub name: String,
-    /// All members of the cluster when the directory was made; none for a single member. Only this member, with a
-    /// higher version than all other lists had, after `--force-new-cluster`.
+    /// The membership when the directory was created; empty for a single member. After
+    /// `--force-new-cluster` it contains only this member, with a version higher than any before.
     pub configuration: Configuration,
 }
 
 impl Identity {
-    /// The member as the owner of its logs.
+    /// The owner that this member's logs are tagged with.
     pub(crate) fn owner(&self) -> Owner {
         Owner { cluster: self.cluster, member: self.member }
     }
@@ -109,20 +110,16 @@ impl Identity {
 /// A data directory that this process has locked.
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
-    /// The directory `member`.
+    /// The `member` directory.
     path: PathBuf,
     identity: Identity,
     _lock: FileLock,
 }
 
 impl DataDirectory {
-    /// Opens the data directory, after [`convert`](super::convert::convert), and makes it (mode 0700) if it is missing. A new one gets
-    /// `--lanes` lanes. Without that flag a single member gets one lane for each core, at most
-    /// [`LANES_DEFAULT_MAX`].
-    ///
-    /// # Errors
-    /// [`Failure::Cluster`], [`Failure::Locked`], [`Failure::Directory`], [`Failure::NotOurs`],
-    /// [`Failure::Preview`], [`Failure::NewerFormat`], [`Failure::Lanes`].
+    /// Opens the data directory, creating it (mode 0700) if needed. Call after
+    /// [`convert`](super::convert::convert). A new directory gets `--lanes` lanes; for a single
+    /// member the default is one per core, up to [`LANES_DEFAULT_MAX`].
     pub(crate) fn open(config: &Config) -> Result<DataDirectory, Failure> {
         let (path, lock) = make(config)?;
         if let Some(identity) = read_identity(&path)? {
@@ -145,11 +142,7 @@ impl DataDirectory {
         Ok(data_dir)
     }
 
-    /// Opens and locks the data directory of an existing member. Nothing else in it changes.
-    ///
-    /// # Errors
-    /// [`Failure::Locked`], [`Failure::Directory`], [`Failure::NotOurs`], [`Failure::Preview`],
-    /// [`Failure::NewerFormat`].
+    /// Opens and locks an existing member's data directory without otherwise modifying it.
     pub(crate) fn existing(data_dir: &Path) -> Result<DataDirectory, Failure> {
         let path = member_dir(data_dir)?;
         let Some(identity) = read_identity(&path)? else {
@@ -159,17 +152,15 @@ impl DataDirectory {
         Ok(DataDirectory { path, identity, _lock: lock })
     }
 
-    /// Makes and locks a data directory that has no identity until [`DataDirectory::write`] gives it one.
-    ///
-    /// # Errors
-    /// [`Failure::Locked`], [`Failure::Directory`].
+    /// Creates and locks a data directory. It has no identity file until [`DataDirectory::write`]
+    /// is called.
     pub(crate) fn create(config: &Config, members: Members) -> Result<DataDirectory, Failure> {
         let identity = identity(config, (members, None))?;
         let (path, lock) = make(config)?;
         Ok(DataDirectory { path, identity, _lock: lock })
     }
 
-    /// Removes the files of [`DataDirectory::create`] and [`DataDirectory::write`], as far as possible.
+    /// Removes, best effort, the files from [`DataDirectory::create`] and [`DataDirectory::write`].
     pub(crate) fn abandon(self) {
         for name in [IDENTITY, IDENTITY_NEW, DB, LOCK] {
             let _ = fs::remove_file(self.path.join(name));
@@ -178,7 +169,7 @@ impl DataDirectory {
         let _ = fs::remove_dir(&self.path);
     }
 
-    /// The directory `member`.
+    /// The `member` directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -187,17 +178,14 @@ impl DataDirectory {
         &self.identity
     }
 
-    /// Whether the cluster had no other member when the directory was made.
+    /// Returns whether the directory was created for a single-member cluster.
     pub(crate) fn was_created_single(&self) -> bool {
         self.identity.configuration.members.is_empty()
     }
 
-    /// The members of the cluster. The list of the logs and the checkpoint is used if it is newer
-    /// than that of the identity file. The name and the client URLs of this member are those of its
-    /// flags.
-    ///
-    /// # Errors
-    /// [`Failure::Removed`]
+    /// Returns the current membership: the recovered one if it is newer than the identity file's.
+    /// This member's name and client URLs come from its flags. Fails with [`Failure::Removed`] if
+    /// it is no longer a member.
     pub(crate) fn members(&self, config: &Config, start: &Start) -> Result<Members, Failure> {
         let strings = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
         let Identity { cluster: cluster_id, member: own_id, mark, .. } = self.identity;
@@ -230,43 +218,37 @@ impl DataDirectory {
         Ok(Members { cluster_id, own_id, mark, configuration })
     }
 
-    /// Whether this is a new member of an existing cluster, and has no data yet.
+    /// Returns whether this member is joining an existing cluster and has no data yet.
     pub(crate) fn joins_cluster(&self) -> bool {
         self.identity.configuration.version > 0 && !self.has_data()
     }
 
-    /// Whether there are data of an earlier start, or of a backup.
+    /// Returns whether there is data from an earlier run or a restore.
     pub(crate) fn has_data(&self) -> bool {
         self.identity.logs > 0 || self.identity.checkpoint
     }
 
-    /// Removes all other members from the cluster, durably. `version` must be higher than that of any
-    /// other list of members.
-    ///
-    /// # Errors
-    /// [`Failure::Directory`].
+    /// Durably removes all other members from the membership. `version` must exceed every earlier
+    /// membership version.
     pub(crate) fn leave_others(&mut self, own: &pb::Member, version: u64) -> Result<(), Failure> {
         let own = pb::Member { is_learner: false, client_ur_ls: Vec::new(), ..own.clone() };
         let marks = [(own.id, self.identity.mark)].into();
         let (members, joining) = (vec![own], Vec::new());
-        // The others do not believe that they are removed, because they have another mark of birth.
+        // The old members ignore their removal, because this membership has a new incarnation ID.
         self.identity.configuration =
             Configuration { version, members, joining, marks, birth: random() };
         self.write()
     }
 
-    /// The list of members that [`DataDirectory::leave_others`] has made, if the logs, whose newest list is
-    /// `logged`, do not have it yet.
+    /// Returns the membership from [`DataDirectory::leave_others`] if it is not in the logs yet.
+    /// `logged` is the latest membership in the logs.
     pub(crate) fn left_others(&self, logged: Option<&Configuration>) -> Option<&Configuration> {
-        // A member that was created without others has none in its identity.
+        // A member created as a single member has an empty membership here, so it does not match.
         let own = Some(&self.identity.configuration).filter(|it| it.members.len() == 1);
         own.filter(|own| logged.is_none_or(|logged| logged.version < own.version))
     }
 
-    /// Records that logs 0 to `logs - 1` exist, so that a start without one of them is refused.
-    ///
-    /// # Errors
-    /// [`Failure::Directory`].
+    /// Records that logs 0 to `logs - 1` exist, so that startup fails if one goes missing.
     pub(crate) fn note_logs(&mut self, logs: u16) -> Result<(), Failure> {
         if logs > self.identity.logs {
             self.identity.logs = logs;
@@ -276,9 +258,6 @@ impl DataDirectory {
     }
 
     /// Writes the identity file.
-    ///
-    /// # Errors
-    /// [`Failure::Directory`].
     pub(crate) fn write(&self) -> Result<(), Failure> {
         let path = || self.path.join(IDENTITY);
         write(&self.path, &self.identity)
@@ -291,22 +270,22 @@ impl DataDirectory {
     }
 }
 
-/// A random number that is not 0.
+/// A nonzero random number.
 fn random() -> u64 {
     logs::salt().max(1)
 }
 
-/// Writes the identity file of the directory `member` at `path`, which this process must have locked.
+/// Writes the identity file in the `member` directory `path`, which this process must have locked.
 pub(crate) fn write(path: &Path, identity: &Identity) -> io::Result<()> {
     let content = encode(identity);
     files::replace(&path.join(IDENTITY), &path.join(IDENTITY_NEW), content.as_bytes())
 }
 
-/// The directory `member` of a data directory. It may be missing.
+/// Returns the path of the `member` directory, which need not exist.
 ///
-/// # Errors
-/// [`Failure::Preview`]: 0.1 and 0.2 kept their files directly in the data directory. [`Failure::NotOurs`] if `data_dir`
-/// is itself a directory `member`.
+/// Fails with [`Failure::Preview`] for the layout of 0.1 and 0.2, which kept their files directly
+/// in the data directory, and with [`Failure::NotOurs`] if `data_dir` is itself a `member`
+/// directory.
 pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
     let member = data_dir.join(MEMBER_DIR);
     let is_ours = |text: Vec<u8>| text.starts_with(b"cored: member\n");
@@ -315,12 +294,12 @@ pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
     }
     let path = data_dir.to_owned();
     Err(match data_dir.join(DB).exists() {
-        true => Failure::NotOurs { path, why: "it belongs into one, as its `member`".into() },
+        true => Failure::NotOurs { path, why: "it is the `member` subdirectory of one".into() },
         false => Failure::Preview { path },
     })
 }
 
-/// Whether the directory `member` has a file [`DB`] that is not [`DB_PLACEHOLDER`].
+/// Returns whether `member` contains a [`DB`] file other than [`DB_PLACEHOLDER`].
 pub(super) fn has_etcd_db(member: &Path) -> bool {
     let mut start = Vec::new();
     let limit = DB_PLACEHOLDER.len() as u64 + 1;
@@ -328,12 +307,12 @@ pub(super) fn has_etcd_db(member: &Path) -> bool {
     read.is_ok() && start != DB_PLACEHOLDER.as_bytes()
 }
 
-/// Replaces the file [`DB`] in the directory `member` atomically.
+/// Atomically replaces `member`'s [`DB`] file with the placeholder.
 pub(super) fn write_placeholder(member: &Path) -> io::Result<()> {
     files::replace(&member.join(DB), &member.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
 }
 
-/// Creates the directory `member` with the file [`DB`], if they are missing, and locks it.
+/// Creates the `member` directory and its [`DB`] file if they are missing, and locks it.
 fn make(config: &Config) -> Result<(PathBuf, FileLock), Failure> {
     let (data_dir, path) = (&config.data_dir, member_dir(&config.data_dir)?);
     if path.join(checkpoints::DIRECTORY).exists() && !path.join(IDENTITY).exists() {
@@ -353,21 +332,21 @@ fn make(config: &Config) -> Result<(PathBuf, FileLock), Failure> {
     Ok((path, lock))
 }
 
-/// Locks the directory `member`.
+/// Locks the `member` directory.
 pub(crate) fn lock(path: &Path) -> Result<FileLock, Failure> {
     let directory = |source| Failure::Directory { path: path.join(LOCK), source };
     let mut options = OpenOptions::new();
     let options = options.write(true).create(true).truncate(false).mode(files::FILE_MODE);
     let lock = match options.open(path.join(LOCK)).and_then(FileLock::try_new) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            // The number is only for the message.
+            // The PID is only used in the error message.
             let pid = fs::read_to_string(path.join(LOCK)).unwrap_or_default();
             return Err(Failure::Locked { path: path.to_owned(), pid: pid.trim().parse().ok() });
         }
         lock => lock.map_err(directory)?,
     };
     let file = lock.file();
-    // Overwrite the old number and then truncate, because that works on a full disk.
+    // Overwrite the old PID and then truncate, which works even on a full disk.
     let note = format!("{}\n", std::process::id());
     let noted =
         file.write_all_at(note.as_bytes(), 0).and_then(|()| file.set_len(note.len() as u64));
@@ -401,7 +380,7 @@ fn encode(identity: &Identity) -> String {
     format!("{text}check: {check:08x}\n")
 }
 
-/// The identity in the directory `member` at `path`, if there is one.
+/// Reads the identity file in the `member` directory `path`, if it exists.
 pub(crate) fn read_identity(path: &Path) -> Result<Option<Identity>, Failure> {
     let file = path.join(IDENTITY);
     let text = match fs::read_to_string(&file) {
@@ -415,11 +394,11 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<Identity>, Failure> {
         text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).map(str::to_owned)
     };
     if line("cored").as_deref() != Some("member") {
-        return Err(not_ours("its identity is not one of a member"));
+        return Err(not_ours("its identity file is not a member's"));
     }
     let format = line("format").and_then(|format| format.parse().ok());
     match format {
-        // Only the lines `cored` and `format` are the same in all formats.
+        // Only the `cored` and `format` lines are common to all formats.
         Some(found) if found > FORMAT_MAX => {
             return Err(Failure::NewerFormat { path: file, found, supported: FORMAT_MAX });
         }
@@ -427,12 +406,12 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<Identity>, Failure> {
         Some(1..) => return Err(Failure::Preview { path: path.to_owned() }),
         _ => return Err(not_ours("its identity has no format")),
     }
-    decode(&text, line).map(Some).ok_or_else(|| not_ours("its identity is damaged"))
+    decode(&text, line).map(Some).ok_or_else(|| not_ours("its identity is corrupt"))
 }
 
 fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity> {
     let checked = text.rfind("check: ")?;
-    // Compared as text: a flipped bit can change a digit to upper case, which has the same value.
+    // Compare as text: a bit flip can turn a hex digit to upper case without changing its value.
     if line("check")? != format!("{:08x}", crc32c::crc32c(&text.as_bytes()[..checked])) {
         return None;
     }
@@ -455,14 +434,15 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
     })
 }
 
-/// The identity of a new member. If it joins an existing cluster, `joined` is the number of lanes
-/// there.
+/// Builds a new member's identity. When joining an existing cluster, `joined` is that cluster's
+/// lane count.
 fn identity(
     config: &Config,
     (members, joined): (Members, Option<u16>),
 ) -> Result<Identity, Failure> {
     let Members { cluster_id, own_id, mut configuration, .. } = members;
-    // This member has no data of the cluster yet. The next list in its log has the marks.
+    // This member has no cluster data yet. The directory IDs arrive with the next membership in its
+    // log.
     (configuration.marks, configuration.birth) = (BTreeMap::new(), 0);
     if let Some((asked, found)) = config.lanes.zip(joined).filter(|(asked, found)| asked != found) {
         return Err(Failure::Lanes { path: config.data_dir.clone(), asked, found });
@@ -486,8 +466,8 @@ fn identity(
     })
 }
 
-/// The members of a cluster as a line of the identity file. It is JSON, because names may contain
-/// any character.
+/// Encodes the membership for the identity file. It uses JSON because names may contain any
+/// character.
 fn encode_members(Configuration { members, joining, .. }: &Configuration) -> String {
     let member = |member: &pb::Member| {
         let id = format!("{:016x}", member.id);
@@ -504,7 +484,7 @@ fn encode_members(Configuration { members, joining, .. }: &Configuration) -> Str
     serde_json::Value::from(members.iter().map(member).collect::<Vec<_>>()).to_string()
 }
 
-/// All members, and the numbers of those that are joining.
+/// Returns all members, and the IDs of those still joining.
 fn decode_members(text: &str) -> Option<(Vec<pb::Member>, Vec<u64>)> {
     let members: serde_json::Value = serde_json::from_str(text).ok()?;
     let members = members.as_array()?;

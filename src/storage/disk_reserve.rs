@@ -1,10 +1,10 @@
-//! The reserve: disk space that is kept for the case that the disk is full.
+//! The disk reserve: space that is set aside for when the disk fills up.
 //!
-//! It is a file, `reserve`, with allocated blocks. When a log or a checkpoint finds the disk full, the file is
-//! removed, so that both can continue with its space. Core 0 tells the engine that the disk is full. The file is made
-//! again when there is enough free space; then the disk is not full any more.
+//! It is a preallocated file named `reserve`. When a log or a checkpoint hits a full disk, the file
+//! is deleted so that both can continue, and core 0 reports the full disk to the engine. Once there
+//! is enough free space the file is recreated, and the disk no longer counts as full.
 //!
-//! The reserve grows and shrinks with the store, so that a small store needs little:
+//! The reserve scales with the store, so a small store needs little:
 //!
 //! ```text
 //! size =  segments + 2 × store  for the logs, at most 64 MiB for each core
@@ -12,11 +12,12 @@
 //!       rounded up to a power of two, at least 16 MiB, at most an eighth of the file system
 //! ```
 //!
-//! `segments` is the latest segment of each log, which is the size of its next one on a full disk. A log that is still
-//! in its first segment is not counted. `store` is the checkpoint and the memory of the newer versions. The size of the
-//! logs is no measure for the next checkpoint, because they may consist of padding and of compacted history.
+//! `segments` is the total size of each log's latest segment, which is also the size of its next
+//! one on a full disk. Logs still in their first segment are not counted. `store` is the checkpoint
+//! plus the newer in-memory versions. Log size is a poor predictor of the next checkpoint, because
+//! logs may be mostly padding and compacted history.
 //!
-//! If the logs are in another file system than the data directory, each of them has a reserve for its part.
+//! If the logs and the data directory are on different file systems, each gets its own reserve.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -39,69 +40,72 @@ use super::files::{self, FILE_MODE};
 
 pub(crate) const RESERVE: &str = "reserve";
 
-/// The largest part of the reserve for a checkpoint.
+/// Cap on the checkpoint's share of the reserve.
 const CHECKPOINT_BYTES_MAX: u64 = 256 << 20;
 
-/// A reserve takes at most the size of the file system divided by this, or one segment if that is more.
-const PARTS: u64 = 8;
+/// A reserve takes at most this fraction (1/n) of the file system, or one segment if that is more.
+const SIZE_DIVISOR: u64 = 8;
 
-/// A file system may be too small for a reserve. Then its disk is not full any more when its size divided by this is free.
-const FREE_PARTS: u64 = 4;
+/// A file system too small for a reserve stops counting as full once this fraction (1/n) of it is
+/// free.
+const FREE_DIVISOR: u64 = 4;
 
-/// Enough for the start of a small store and for its checkpoint.
+/// Enough to start and checkpoint a small store.
 const RESERVE_BYTES_MIN: u64 = 16 << 20;
 
-/// The thread is woken when a core's part of the store has grown by an eighth and this much. A reserve shrinks in steps of
-/// this size: on ext4 with `discard`, durable writes wait while space is freed.
+/// The thread is woken when a core's share of the store has grown by an eighth plus this much. It
+/// is also the step in which a reserve shrinks: on ext4 with `discard`, durable writes stall while
+/// space is freed.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// After the reserve was given back, the thread checks for free space this often.
+/// Interval for polling free space after the reserve was released.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// A log whose records cannot be written for this time fails. Until then a checkpoint that replaces an older one, or an
-/// operator, may free space.
+/// A log fails if it cannot write for this long. Until then, a new checkpoint or an operator may
+/// free space.
 const STUCK_MS: u64 = 30_000;
 
-/// If too many files are open for the next segment of a log, it is requested again after this time.
-const OPEN_AGAIN_MS: u64 = 100;
+/// Retry interval when a log cannot open its next segment because of the descriptor limit.
+const OPEN_RETRY_MS: u64 = 100;
 
 /// A handle to the reserves. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct DiskReserve {
     state: Arc<State>,
-    /// Wakes the thread. Its capacity is 1, because one pending message is enough.
+    /// Wakes the thread. A capacity of 1 suffices, because wake-ups coalesce.
     full: SyncSender<()>,
 }
 
 struct State {
-    /// Locked while a reserve changes, together with `short`.
+    /// Held while changing a reserve or `short`.
     reserves: Mutex<Vec<Reserve>>,
-    /// A log has found the disk full, and the thread has not reacted yet.
+    /// A log has hit a full disk, and the thread has not reacted yet.
     wanted: AtomicBool,
-    /// The disk was found full, and does not have enough space again.
+    /// The disk filled up and does not have enough free space yet.
     is_full: AtomicBool,
-    /// Incremented each time there may be free space again.
+    /// Incremented whenever space may have become available.
     again: AtomicU64,
-    /// A reserve is missing, or too small.
+    /// A reserve is missing or too small.
     short: AtomicBool,
     /// The logs or the store have grown, so the reserves may have to grow.
     grown: AtomicBool,
-    /// There is a new checkpoint, so the reserves may shrink. Before the first one, not all cores may have reported.
+    /// A checkpoint has completed, so the reserves may shrink. Before the first one, some cores may
+    /// not have reported their size.
     may_shrink: AtomicBool,
-    /// The sum of what the cores have passed to [`LogReserve::set_store_bytes`].
+    /// The sum of the cores' latest [`LogReserve::set_store_bytes`] values.
     store_bytes: AtomicU64,
     wal_dir: PathBuf,
 }
 
-/// Disk space of the store, in bytes.
+/// Disk usage, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct Used {
-    /// The latest segment of each log, unless it is the first one.
+    /// Total size of each log's latest segment, excluding first segments.
     segments: u64,
     store: u64,
 }
 
-/// Starts the thread that manages the reserves.
+/// The not yet started thread that manages the reserves.
 pub(crate) struct ReserveThread {
     state: Arc<State>,
     full: Receiver<()>,
@@ -111,15 +115,15 @@ pub(crate) struct ReserveThread {
 #[derive(Debug)]
 struct Reserve {
     directory: PathBuf,
-    /// Largest part for the next segments of logs in this file system.
+    /// Cap on the share for the next segments of the logs on this file system.
     logs_bytes: u64,
-    /// Largest part for the next checkpoint.
+    /// Cap on the share for the next checkpoint.
     checkpoint_bytes: u64,
 }
 
 impl DiskReserve {
-    /// Must be called before anything is written to the directories. If there is no space for a segment, the reserves
-    /// are given back now, because a start needs space, too.
+    /// Must be called before anything is written to the directories. If there is no room for a
+    /// segment, the reserves are released immediately, because startup needs space too.
     pub(crate) fn open(
         data_dir: &Path,
         wal_dir: &Path,
@@ -161,44 +165,44 @@ impl DiskReserve {
         (DiskReserve { state: Arc::clone(&state), full }, ReserveThread { state, full: received })
     }
 
-    /// Called by a core that has found the disk full. The thread gives the reserves back, so the core is not blocked.
+    /// Reports a full disk from a core. The thread releases the reserves, so the core does not
+    /// block.
     fn found_full(&self) {
         self.state.wanted.store(true, SeqCst);
         self.wake();
     }
 
     fn wake(&self) {
-        // A full channel has a message already. Without a receiver the process is ending.
+        // A full channel already holds a wake-up, and a closed one means that the process is
+        // exiting.
         let _ = self.full.try_send(());
     }
 
-    /// Gives the reserves back at once. Returns whether there were any. May block.
+    /// Releases the reserves synchronously. Returns whether there were any.
     pub(crate) fn give_back(&self) -> bool {
-        let given = self.state.give_back();
-        // From now on the thread has to check for free space.
+        let released = self.state.give_back();
+        // The thread must start polling for free space.
         self.wake();
-        given
+        released
     }
 }
 
 impl ReserveThread {
-    /// Makes the reserves and starts the thread. Their directories must exist. The thread calls `ring` when the cores
-    /// should call [`LogReserve::turn`].
-    ///
-    /// # Errors
-    /// The operating system refuses another thread.
+    /// Creates the reserves, whose directories must exist, and spawns the thread. It calls `ring`
+    /// when the cores should call [`LogReserve::turn`].
     pub(crate) fn start(self, ring: impl Fn() + Send + 'static) -> io::Result<()> {
         let ReserveThread { state, full } = self;
         if !state.is_full.load(SeqCst) {
             state.make();
         }
-        let mind = move || {
-            // A deadline, because a growing store can wake this thread more often than that.
-            let mut look_at = None;
+        let manage = move || {
+            // Use a deadline, because a growing store can wake this thread more often than it
+            // polls.
+            let mut poll_at = None;
             loop {
                 let next = if state.short.load(SeqCst) {
-                    let look_at = look_at.get_or_insert_with(|| Instant::now() + LOOK);
-                    full.recv_timeout(look_at.saturating_duration_since(Instant::now()))
+                    let poll_at = poll_at.get_or_insert_with(|| Instant::now() + LOOK);
+                    full.recv_timeout(poll_at.saturating_duration_since(Instant::now()))
                 } else {
                     full.recv().map_err(|_| RecvTimeoutError::Disconnected)
                 };
@@ -208,14 +212,14 @@ impl ReserveThread {
                     Ok(()) => {}
                     Err(RecvTimeoutError::Timeout) => {
                         state.look();
-                        look_at = None;
+                        poll_at = None;
                     }
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
                 ring();
             }
         };
-        thread::Builder::new().name("reserve".to_owned()).spawn(mind).map(drop)
+        thread::Builder::new().name("reserve".to_owned()).spawn(manage).map(drop)
     }
 }
 
@@ -224,34 +228,36 @@ impl State {
         self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives all reserves back, because the disk is full. Returns whether there were any.
+    /// Releases all reserves because the disk is full. Returns whether there were any.
     fn give_back(&self) -> bool {
-        let mut given = false;
+        let mut released = false;
         let reserves = self.reserves();
         for reserve in reserves.iter() {
             match reserve.give_back() {
                 Ok(0) => {}
                 Ok(bytes) => {
-                    given = true;
+                    released = true;
                     let path = reserve.path();
-                    tracing::error!(path = %path.display(), bytes, "the disk is full; gave the reserve back");
+                    tracing::error!(path = %path.display(), bytes, "the disk is full; released the reserve");
                 }
                 Err(error) => {
                     let path = reserve.path();
-                    tracing::error!(path = %path.display(), %error, "cannot give the reserve back");
+                    tracing::error!(path = %path.display(), %error, "cannot release the reserve");
                 }
             }
         }
         self.short.store(true, SeqCst);
         drop(reserves);
         self.is_full.store(true, SeqCst);
-        self.again.fetch_add(u64::from(given), SeqCst);
-        given
+        self.again.fetch_add(u64::from(released), SeqCst);
+        released
     }
 
-    /// Called every [`LOOK`] while a reserve is missing: tries to make it, and checks whether the disk is still full.
+    /// Runs every [`LOOK`] while a reserve is missing: tries to recreate it, and checks whether the
+    /// disk is still full.
     fn look(&self) {
-        // The operating system can refuse space that it calls free, for example if users have quotas.
+        // Allocation can fail although space is reported as free, for example because of user
+        // quotas.
         let is_refused = self.make();
         let used = self.used();
         let spaces: Vec<_> = {
@@ -262,10 +268,11 @@ impl State {
             });
             missing.collect()
         };
-        // Between the two limits nothing changes, so that writes are not refused and accepted in turn.
+        // Hysteresis: between the two thresholds nothing changes, so that writes do not flap
+        // between rejected and accepted.
         if is_refused || spaces.iter().any(|space| space.free < segment_bytes()) {
             self.is_full.store(true, SeqCst);
-        } else if spaces.iter().all(|space| space.free >= space.size / FREE_PARTS)
+        } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR)
             && self.is_full.swap(false, SeqCst)
         {
             tracing::info!("the disk has space again");
@@ -273,19 +280,19 @@ impl State {
         self.again.fetch_add(1, SeqCst);
     }
 
-    /// Makes the reserves that are missing, where there is enough space. Returns whether that was refused because the
-    /// disk is full.
+    /// Creates any missing reserves for which there is room. Returns whether an allocation failed
+    /// because the disk is full.
     fn make(&self) -> bool {
-        self.make_all(&self.reserves())
+        self.allocate_all(&self.reserves())
     }
 
-    /// Adapts the reserves to the size of logs and store, unless they were given back.
+    /// Resizes the reserves to match the logs and store, unless they have been released.
     fn resize(&self) {
         let reserves = self.reserves();
         if self.short.load(SeqCst) {
             return;
         }
-        self.make_all(&reserves);
+        self.allocate_all(&reserves);
         if self.may_shrink.swap(false, SeqCst) {
             for reserve in reserves.iter() {
                 if let Err(error) = reserve.shrink(self.used()) {
@@ -296,7 +303,7 @@ impl State {
         }
     }
 
-    fn make_all(&self, reserves: &[Reserve]) -> bool {
+    fn allocate_all(&self, reserves: &[Reserve]) -> bool {
         let (mut missing, mut is_refused) = (false, false);
         let used = self.used();
         for reserve in reserves {
@@ -304,20 +311,20 @@ impl State {
             match reserve.make(used) {
                 Ok(Made::Whole) => {}
                 Ok(Made::Now(bytes)) => {
-                    tracing::info!(path = %path.display(), bytes, "keeps a reserve");
+                    tracing::info!(path = %path.display(), bytes, "allocated the disk reserve");
                 }
                 Ok(Made::NoRoom) => missing = true,
                 Err(error) => {
                     missing = true;
                     is_refused |= is_full(&error);
                     if !is_full(&error) {
-                        tracing::warn!(path = %path.display(), %error, "cannot keep a reserve");
+                        tracing::warn!(path = %path.display(), %error, "cannot allocate the disk reserve");
                     }
                 }
             }
         }
         if missing && !self.short.load(SeqCst) {
-            tracing::warn!("no room for a reserve; it is made as soon as there is some");
+            tracing::warn!("no room for a reserve; it will be allocated when space is available");
         }
         self.short.store(missing, SeqCst);
         is_refused
@@ -338,11 +345,11 @@ impl State {
     }
 }
 
-/// The result of making a reserve.
+/// The outcome of [`Reserve::make`].
 enum Made {
-    /// The reserve was large enough already.
+    /// The reserve was already large enough.
     Whole,
-    /// The reserve has this many bytes now.
+    /// The reserve was grown to this many bytes.
     Now(u64),
     /// There is not enough free space. Nothing has changed.
     NoRoom,
@@ -353,22 +360,22 @@ impl Reserve {
         self.directory.join(RESERVE)
     }
 
-    /// The size that it should have in a file system of `size` bytes.
+    /// The target size on a file system of `size` bytes.
     fn wanted(&self, used: Used, size: u64) -> u64 {
         let segments = (used.segments + 2 * used.store).min(self.logs_bytes);
         let wanted = segments + used.store.min(self.checkpoint_bytes);
-        let most =
-            (self.logs_bytes + self.checkpoint_bytes).min((size / PARTS).max(segment_bytes()));
+        let most = (self.logs_bytes + self.checkpoint_bytes)
+            .min((size / SIZE_DIVISOR).max(segment_bytes()));
         wanted.next_power_of_two().min(most).max(RESERVE_BYTES_MIN)
     }
 
-    /// Its size; 0 if it has holes.
+    /// The current size, or 0 if the file is sparse.
     fn bytes(&self) -> u64 {
         let whole = |found: &fs::Metadata| found.blocks() * 512 >= found.len();
         fs::metadata(self.path()).ok().filter(whole).map_or(0, |found| found.len())
     }
 
-    /// Makes or enlarges it, if the next segments still have space then.
+    /// Creates or grows the reserve, if that leaves room for the next segments.
     fn make(&self, used: Used) -> io::Result<Made> {
         let space = space(&self.directory)?;
         let (has, bytes) = (self.bytes(), self.wanted(used, space.size));
@@ -391,7 +398,7 @@ impl Reserve {
         made.map(|()| Made::Now(bytes))
     }
 
-    /// Truncates it if it has more than twice the size that it should have.
+    /// Truncates the reserve if it is more than twice its target size.
     fn shrink(&self, used: Used) -> io::Result<()> {
         let (mut bytes, wanted) = (self.bytes(), self.wanted(used, space(&self.directory)?.size));
         if bytes > 2 * wanted {
@@ -405,7 +412,7 @@ impl Reserve {
         Ok(())
     }
 
-    /// Removes the file. Returns how many bytes that has freed.
+    /// Deletes the file and returns the number of bytes freed.
     fn give_back(&self) -> io::Result<u64> {
         let bytes = fs::metadata(self.path()).map_or(0, |found| found.blocks() * 512);
         match fs::remove_file(self.path()) {
@@ -415,20 +422,20 @@ impl Reserve {
     }
 }
 
-/// Connects a core's log with the reserves.
+/// Connects a core's log to the reserves.
 pub(crate) struct LogReserve {
     reserve: DiskReserve,
-    /// Closes connections of clients, for a log that has no descriptor for its next segment.
+    /// Closes client connections when the log has no descriptor for its next segment.
     yield_descriptors: Box<dyn Fn()>,
-    /// What [`LogReserve::take_change`] has returned last.
+    /// The last value reported by [`LogReserve::take_change`].
     is_full: bool,
     again: u64,
     refused: u64,
-    /// Number of segments that the log has begun.
+    /// Number of segments that the log has started.
     segments: u64,
-    /// This core's part of [`State::store_bytes`].
+    /// This core's share of [`State::store_bytes`].
     store_bytes: u64,
-    /// Whether there was a checkpoint since that was set.
+    /// Whether a checkpoint has completed since `store_bytes` was set.
     has_checkpointed: bool,
     keeps_spares: bool,
     stuck_since_ms: Option<u64>,
@@ -453,11 +460,9 @@ impl LogReserve {
         }
     }
 
-    /// Called once a turn. Reports if the log has grown, or found no space for its next segment. Tells the log when
-    /// there may be space again.
-    ///
-    /// # Errors
-    /// The log has failed, or has waited too long for space.
+    /// Call once per turn. Notifies the thread if the log has grown or has no space for its next
+    /// segment, and makes the log retry when space may be available. Fails if the log has failed or
+    /// has waited too long for space.
     pub(crate) fn turn<D: Disk>(
         &mut self,
         log: &mut Log<D>,
@@ -474,7 +479,8 @@ impl LogReserve {
             state.grown.store(true, SeqCst);
             self.reserve.wake();
         }
-        // Read before `short`: if the reserves are given back meanwhile, the next turn sees the new number.
+        // Read before `short`: if the reserves are released in between, the next turn sees the new
+        // value.
         let again = state.again.load(SeqCst);
         if self.keeps_spares == state.short.load(SeqCst) {
             self.keeps_spares = !self.keeps_spares;
@@ -484,11 +490,12 @@ impl LogReserve {
             self.again = again;
             log.try_again()?;
         } else if log.lacks_descriptor() && now_ms >= self.open_again_ms {
-            self.open_again_ms = now_ms + OPEN_AGAIN_MS;
+            self.open_again_ms = now_ms + OPEN_RETRY_MS;
             (self.yield_descriptors)();
             log.try_again()?;
         }
-        // While the next segment is requested again, the log is not stuck, but its records still wait.
+        // While the next segment is being retried, the log is not stuck but its records are still
+        // waiting.
         if !log.is_refused() || !log.pending() || log.in_flight() > 0 {
             self.stuck_since_ms = None;
             return Ok(());
@@ -497,16 +504,14 @@ impl LogReserve {
         if log.is_stuck() && now_ms >= since_ms + STUCK_MS { log.give_up() } else { Ok(()) }
     }
 
-    /// Called after each checkpoint: the log and the reserves may shrink.
-    ///
-    /// # Errors
-    /// The log has failed.
+    /// Call after each checkpoint, to let the log and the reserves shrink.
     pub(crate) fn end_cycle<D: Disk>(&mut self, log: &mut Log<D>) -> Result<(), cored_wal::Error> {
         self.has_checkpointed = true;
         log.end_cycle()
     }
 
-    /// Called several times a second with the memory and the checkpoint bytes of this core's part of the store.
+    /// Reports the memory and checkpoint bytes of this core's share of the store. Called several
+    /// times a second.
     pub(crate) fn set_store_bytes(&mut self, bytes: u64) {
         let has_checkpointed = std::mem::take(&mut self.has_checkpointed);
         if has_checkpointed || bytes >= self.store_bytes + self.store_bytes / 8 + STEP_BYTES {
@@ -519,7 +524,7 @@ impl LogReserve {
         }
     }
 
-    /// Whether the disk is full now, if that has changed since the last call.
+    /// Returns whether the disk is full, if that has changed since the last call.
     pub(crate) fn take_change(&mut self) -> Option<bool> {
         let is_full = self.reserve.state.is_full.load(SeqCst);
         (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(is_full)
@@ -529,18 +534,18 @@ impl LogReserve {
 /// Size and free space of a file system.
 struct Space {
     size: u64,
-    /// Free bytes for users other than root.
+    /// Bytes available to non-root users.
     free: u64,
 }
 
 fn space(path: &Path) -> io::Result<Space> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
     let mut found = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the path ends with a zero, and the call fills the memory that it is given.
+    // SAFETY: the path is NUL-terminated, and `found` is valid for writes.
     if unsafe { libc::statvfs(path.as_ptr(), found.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: it has just been filled.
+    // SAFETY: `statvfs` has initialised it.
     let found = unsafe { found.assume_init() };
     if found.f_blocks == 0 {
         // This file system does not report its size.
@@ -553,7 +558,7 @@ fn free(path: &Path) -> io::Result<u64> {
     space(path).map(|space| space.free)
 }
 
-/// The directory, or the nearest one above it that exists.
+/// The nearest existing ancestor of `path`, including itself.
 fn existing(path: &Path) -> &Path {
     let found = path.ancestors().find(|path| path.exists());
     found.filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."))
@@ -563,14 +568,13 @@ fn device(path: &Path) -> Option<u64> {
     fs::metadata(existing(path)).ok().map(|found| found.dev())
 }
 
-/// The size of a large segment.
+/// The size of a full-size segment.
 fn segment_bytes() -> u64 {
     Options::default().segment_bytes
 }
 
-/// Allocates blocks for a file.
 fn allocate(file: &fs::File, bytes: u64) -> io::Result<()> {
-    // SAFETY: the call takes no memory.
+    // SAFETY: `posix_fallocate` takes no pointers.
     match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, bytes as libc::off_t) } {
         0 => Ok(()),
         error => Err(io::Error::from_raw_os_error(error)),

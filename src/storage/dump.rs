@@ -1,9 +1,8 @@
-//! `cored dump`: prints what is in the data directory of a stopped member, one line for each fact:
-//! identity, manifests of the checkpoints, and the records of the logs. Values and passwords are not
-//! printed.
+//! `cored dump`: prints a stopped member's identity, checkpoint manifests and log records, one item
+//! per line. Values and passwords are omitted.
 //!
-//! After damage it continues with the next part of the directory. Like [`verify`](super::verify), it
-//! changes nothing, but locks the directory.
+//! After corruption it continues with the next part of the directory. Like
+//! [`verify`](super::verify), it locks the directory but does not modify it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -24,32 +23,30 @@ use crate::node::Failure;
 use crate::node::io_methods::IoMethods;
 use crate::redo::Reader;
 
-/// The usage text of `cored dump`.
 pub const USAGE: &str = "\
 Usage:
   cored dump DIR [--wal-dir DIR] [--lane N] [--from REVISION]
-    Print what is in the data directory DIR of a stopped server: its identity, the manifests
-    of its checkpoints, and the records of its logs, without values and passwords. With --lane
-    only the records of this lane, with --from only those from this revision on. Nothing is
-    changed. Damage is reported, and the next part is printed. The exit
+    Print the contents of the data directory DIR of a stopped server: its identity, the manifests
+    of its checkpoints, and the records of its logs, without values and passwords. --lane prints
+    only that lane's records, --from only those from that revision on. Nothing is
+    changed. Corruption is reported, and the dump continues with the next part. The exit
     code is that of `cored verify`.
 ";
 
 /// The arguments of `cored dump`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// The directory of the logs, if it is not in the data directory.
+    /// The WAL directory, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
     /// Print only the log records of this lane.
     pub lane: Option<u16>,
-    /// In each lane, begin with the first log record of this revision or a later one.
+    /// In each lane, start at the first log record with this revision or a later one.
     pub from: Revision,
 }
 
 impl Options {
-    /// Parses the arguments after `cored dump`. `None` if they are invalid.
+    /// Parses the arguments after `cored dump`. Returns `None` if they are invalid.
     #[must_use]
     pub fn read(arguments: &[OsString]) -> Option<Options> {
         let (data_dir, mut rest) = arguments.split_first()?;
@@ -71,11 +68,12 @@ impl Options {
     }
 }
 
-/// Prints the content of a data directory to `out`.
+/// Prints the contents of a data directory to `out`.
 ///
 /// # Errors
-/// The first damage, after everything that can be read was printed. At once [`Failure::Locked`] if a
-/// member runs on the directory, and [`Failure::NotOurs`] if it has no identity.
+/// Returns the first corruption found, after printing everything that is readable. Fails
+/// immediately with [`Failure::Locked`] if a member is using the directory, or [`Failure::NotOurs`]
+/// if it has no identity file.
 pub fn dump(options: &Options, out: impl Write) -> Result<(), Failure> {
     let path = &data_dir::member_dir(&options.data_dir)?;
     let read = data_dir::read_identity(path);
@@ -107,19 +105,19 @@ pub fn dump(options: &Options, out: impl Write) -> Result<(), Failure> {
 
 struct Dump<W: Write> {
     out: BufWriter<W>,
-    /// The first damage.
+    /// The first failure.
     first: Option<Failure>,
 }
 
 impl<W: Write> Dump<W> {
     fn line(&mut self, line: fmt::Arguments<'_>) {
-        // As above.
+        // Standard output may be closed.
         let _ = writeln!(self.out, "{line}");
     }
 
-    /// Prints where the dump cannot continue.
+    /// Prints and records a failure in one part of the dump.
     fn fail(&mut self, what: &str, failure: Failure) {
-        self.line(format_args!("{what}: cannot go on here: {failure}"));
+        self.line(format_args!("{what}: cannot continue: {failure}"));
         self.first.get_or_insert(failure);
     }
 
@@ -196,7 +194,7 @@ impl<W: Write> Dump<W> {
         }
     }
 
-    /// Prints the logs in `path`. Without an identity, it takes the owner from their files.
+    /// Prints the logs in `path`. Without an identity, the owner is taken from the log files.
     fn logs(
         &mut self,
         path: &Path,
@@ -233,7 +231,7 @@ impl<W: Write> Dump<W> {
         owner: Owner,
         options: &Options,
     ) -> Result<(), LogError> {
-        // Lanes in which the first revision to print was reached.
+        // Lanes that have reached `options.from`.
         let mut begun = BTreeSet::new();
         let read = disks.verify(log, owner, |record| {
             if options.lane.is_some_and(|lane| lane != record.lane) {

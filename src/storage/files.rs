@@ -10,15 +10,16 @@ use std::path::Path;
 pub(crate) const FILE_MODE: u32 = 0o600;
 pub(crate) const DIRECTORY_MODE: u32 = 0o700;
 
-/// Called before each disk operation of a checkpoint. Tests make it fail, or end the process there.
+/// A fault injection point, called before each disk operation of a checkpoint. Tests make it fail
+/// or kill the process.
 pub(crate) fn step() -> io::Result<()> {
     #[cfg(test)]
     steps::next()?;
     Ok(())
 }
 
-/// Replaces the file `path` atomically and durably: a crash leaves the old content or the new. The content is first
-/// written to the file `new`, in the same directory.
+/// Replaces `path` atomically and durably: a crash leaves either the old or the new content. The
+/// content is staged in `new`, which must be in the same directory.
 pub(crate) fn replace(path: &Path, new: &Path, content: &[u8]) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(FILE_MODE);
@@ -48,7 +49,8 @@ pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
     sync_directory(parent)
 }
 
-/// Makes a file without a name in `directory`, and the directory if it is missing. Nothing is left of the file after a crash.
+/// Creates an unnamed file in `directory`, creating the directory if needed. A crash leaves nothing
+/// behind.
 pub(crate) fn unnamed(directory: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
     let mut options = OpenOptions::new();
@@ -61,7 +63,7 @@ pub(crate) fn is_same(file: &File, path: &Path) -> io::Result<bool> {
     Ok((opened.dev(), opened.ino()) == (named.dev(), named.ino()))
 }
 
-/// Disk space of a file, or of a directory with all its files.
+/// The disk space used by a file, or recursively by a directory.
 pub(crate) fn disk_bytes(path: &Path) -> u64 {
     let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
     let within = match fs::read_dir(path) {
@@ -72,29 +74,29 @@ pub(crate) fn disk_bytes(path: &Path) -> u64 {
     within + metadata.blocks() * 512
 }
 
-/// Turns the kernel's readahead off for a file. On some machines readahead reads 8 MiB at once, and the log would
-/// have to wait for that.
+/// Disables kernel readahead for a file. On some machines readahead issues 8 MiB reads, which would
+/// delay WAL writes.
 pub(crate) fn without_readahead(file: &impl AsRawFd) {
-    // SAFETY: the call takes no memory. If it fails, reads are only slower.
+    // SAFETY: the call takes no pointers. If it fails, reads are only slower.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) };
 }
 
 /// Sets `O_DIRECT`: reads and writes bypass the page cache, if the file system supports it.
 pub(crate) fn make_direct(file: &File) {
-    // SAFETY: the call takes no memory. If it fails, the file is used with the page cache.
+    // SAFETY: the call takes no pointers. If it fails, the file keeps using the page cache.
     unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, libc::O_DIRECT) };
 }
 
-/// Removes the file's clean pages from the page cache, so that the next read reads the disk.
+/// Evicts the file's clean pages from the page cache, so that the next read goes to the disk.
 pub(crate) fn forget_cached(file: &File) {
-    // SAFETY: the call takes no memory. If it fails, the next read may not detect an error of the disk.
+    // SAFETY: the call takes no pointers. If it fails, the next read may miss a disk error.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
-/// Begins to write a part of a file from the page cache to the disk, so that there is less to do for the sync at the end.
+/// Starts writeback of a file range, so that the final sync has less to do.
 pub(crate) fn begin_writing(file: &File, offset: u64, len: usize) {
     let (offset, len) = (offset as libc::off64_t, len as libc::off64_t);
-    // SAFETY: the call takes no memory. If it fails, the sync takes longer.
+    // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
     unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
@@ -103,12 +105,11 @@ pub(crate) mod steps {
     use std::cell::Cell;
     use std::io;
 
-    /// A planned event at a step.
+    /// A fault to inject.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum Happens {
-        /// The disk is full.
         Full,
-        /// The process ends, as by `kill -9`.
+        /// The process exits abruptly, as with `kill -9`.
         Killed,
     }
 
@@ -117,7 +118,7 @@ pub(crate) mod steps {
         static PLANNED: Cell<Option<(u64, Happens)>> = const { Cell::new(None) };
     }
 
-    /// Plans an event for this thread, at the step with this number, counted from 0 from now on.
+    /// Resets this thread's step counter to 0, and schedules a fault at the given step.
     pub(crate) fn plan(planned: Option<(u64, Happens)>) {
         TAKEN.set(0);
         PLANNED.set(planned);
@@ -135,7 +136,7 @@ pub(crate) mod steps {
                 Err(io::Error::from_raw_os_error(libc::ENOSPC))
             }
             Some((at, Happens::Killed)) if at == step => {
-                // SAFETY: the call takes no memory. It ends this process, which is a child of a test.
+                // SAFETY: `_exit` takes no pointers. This process is a test's child.
                 unsafe { libc::_exit(9) }
             }
             _ => Ok(()),

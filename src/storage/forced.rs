@@ -1,16 +1,17 @@
-//! `--force-new-cluster`: a member whose cluster has lost its majority for good continues without the others, with its
-//! data.
+//! `--force-new-cluster`: lets a member whose cluster has permanently lost its majority continue
+//! alone with its data.
 //!
 //! ```text
-//! 1. identity file    has only this member, with a higher version than any other list of members
+//! 1. identity file    lists only this member, with a version above every earlier membership
 //! 2. logs             get the records of `replay::alone`
 //! ```
 //!
-//! If a crash comes between the two, the next start does the second step, whatever its flags are. After that the member
-//! starts like any other one.
+//! After a crash between the two steps, the next startup completes the second regardless of its
+//! flags. From then on the member starts normally.
 //!
-//! The member does not start with the flag if another one answers: the others would go on without it, and clients would
-//! see two clusters. The new cluster has its own mark of birth, so its members and the old ones refuse each other.
+//! The flag is rejected if another member responds: the others would continue without this one, and
+//! clients would see two clusters. The new cluster has its own incarnation ID, so its members and
+//! the old ones reject each other.
 
 use std::sync::Arc;
 
@@ -25,10 +26,7 @@ use crate::node::Failure;
 use crate::peer;
 use crate::replay::{CheckpointState, alone};
 
-/// Opens the logs as [`logs::open`] does. Before that it removes the other members, if the flag is set.
-///
-/// # Errors
-/// Those of [`logs::open`] and of [`DataDirectory::members`].
+/// Like [`logs::open`], but first removes the other members if the flag is set.
 pub(crate) fn open(
     data_dir: &mut DataDirectory,
     config: &Config,
@@ -36,11 +34,11 @@ pub(crate) fn open(
     checkpoint: &CheckpointState,
     base: Option<&Arc<Base>>,
 ) -> Result<Logs, Failure> {
-    // As in etcd, the flag changes nothing at the first start of a member.
-    let is_asked = config.force_new_cluster && data_dir.has_data();
+    // As in etcd, the flag has no effect on a member's first startup.
+    let is_forced = config.force_new_cluster && data_dir.has_data();
     let open = |data_dir: &mut DataDirectory| logs::open(data_dir, config, way, checkpoint, base);
     let logs = open(data_dir)?;
-    if is_asked {
+    if is_forced {
         leave_others(data_dir, config, &logs)?;
     }
     let start = &logs.recovery.start;
@@ -52,24 +50,24 @@ pub(crate) fn open(
     open(data_dir)
 }
 
-/// The first step, unless this member is alone.
+/// Step 1. Does nothing if this is already the only member.
 fn leave_others(data_dir: &mut DataDirectory, config: &Config, logs: &Logs) -> Result<(), Failure> {
     let members = data_dir.members(config, &logs.recovery.start)?;
     let own = members.own().expect("a removed member does not get here");
     let others: Vec<_> = members.others().map(|member| format!("{:016x}", member.id)).collect();
     if others.is_empty() {
-        tracing::warn!("--force-new-cluster: this member is alone already; leave the flag out");
+        tracing::warn!("--force-new-cluster: this member is already the only one; omit the flag");
         return Ok(());
     }
     let birth = members.configuration.birth;
     let is_same = |theirs: u64| theirs == birth || theirs == 0 || birth == 0;
-    let answers = |member: &&pb::Member| {
+    let responds = |member: &&pb::Member| {
         let found = peer::ask(&member.peer_ur_ls, &config.peer_tls);
         found.is_ok_and(|found| {
             found.cluster_id == members.cluster_id && is_same(found.configuration.birth)
         })
     };
-    if let Some(member) = members.others().find(answers) {
+    if let Some(member) = members.others().find(responds) {
         return Err(Failure::OthersRun { member: member.id });
     }
     let version = members.configuration.version.max(alone::newest_version(&logs.recovery)) + 1;

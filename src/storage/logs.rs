@@ -1,6 +1,6 @@
-//! Opens and recovers the logs of a member. All logs that the member has ever written are read,
-//! because a lane's records are in the log of its core, and the number of cores may have changed.
-//! Logs without a core are read, closed and kept.
+//! Opens and recovers a member's logs. Every log that the member has ever written is read, because
+//! a lane's records are in its core's log and the core count may have changed. Logs that no longer
+//! have a core are read, closed and kept.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -23,20 +23,22 @@ use crate::node::io_methods::IoMethods;
 use crate::node::limits;
 use crate::replay::{CheckpointState, Draft, LaneRead, LaneReader, Recovery, join, join_drafts};
 
-/// How many batches of writes may wait for a draft. If a draft is slower than the disk, the reader of the log waits: its
-/// memory would grow by all that was read.
+/// Maximum batches queued for a draft. If a draft is slower than the disk, the log reader blocks
+/// instead of buffering the whole log.
 const BATCHES_MAX: usize = 2;
 
-/// Memory that a start needs besides that of the versions, unless these need less themselves.
-const START_BYTES: u64 = 128 << 20;
+/// Memory that recovery needs on top of the versions, capped at the size of the versions
+/// themselves.
+const RECOVERY_OVERHEAD_BYTES: u64 = 128 << 20;
 
-/// The smallest limit for the size of segments.
+/// Lower bound of [`segment_bytes`].
 const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 
-/// The first segments of all logs together have the size of this many groups, 8 MiB, unless there are more than 16 cores.
+/// The combined size of all logs' first segments, in groups (8 MiB). It is exceeded with more than
+/// 16 cores.
 const FIRST_SEGMENT_GROUPS: u64 = 32;
 
-/// One open log for each core, and the state that was recovered from all logs.
+/// One open log per core, and the state recovered from all logs.
 pub(crate) struct Logs {
     /// Log n belongs to core n.
     pub open: Vec<Log<DirectDisk>>,
@@ -44,19 +46,16 @@ pub(crate) struct Logs {
     pub retained: Vec<Retained>,
     /// The recovered lanes.
     pub recovery: Recovery,
-    /// Number of records that were read.
+    /// Number of records read.
     pub records: u64,
-    /// Bytes of these records.
+    /// Total size of those records.
     pub bytes: u64,
-    /// Size of the logs, padding included; 0 if the newest checkpoint contains everything in them.
+    /// Size of the logs including padding, or 0 if the latest checkpoint covers everything in them.
     pub used_bytes: u64,
 }
 
 impl Logs {
-    /// Appends records of lanes, each durable before the next one is written, and closes the logs.
-    ///
-    /// # Errors
-    /// [`Failure::Log`].
+    /// Appends lane records, making each durable before writing the next, and closes the logs.
     pub(crate) fn append(mut self, records: &[(LaneId, Stored)]) -> Result<(), Failure> {
         let cores = self.open.len();
         for (lane, record) in records {
@@ -70,7 +69,7 @@ impl Logs {
     }
 }
 
-/// Appends a record to the log with this number, and waits until it is durable.
+/// Appends a record to log `number` and waits until it is durable.
 fn write_durably<D: cored_wal::disk::Disk>(
     log: &mut Log<D>,
     number: u16,
@@ -81,21 +80,18 @@ fn write_durably<D: cored_wal::disk::Disk>(
     log.flush().map(drop).map_err(|source| Failure::Log { log: number, source })
 }
 
-/// The directory of the logs, which this process has locked. Opens their disks.
+/// The locked WAL directory, from which each log's disk is opened.
 pub(crate) struct Disks {
     directory: Arc<Directory>,
     way: Way,
-    /// Size of the largest new segments.
+    /// Maximum size of new segments.
     segment_bytes: u64,
-    /// Size of the smallest ones, in groups.
+    /// Size of a log's first segment, in groups.
     first_segment_groups: u64,
 }
 
 impl Disks {
-    /// Opens the directory, and lists the numbers of the logs in it.
-    ///
-    /// # Errors
-    /// [`Failure::Locked`], [`Failure::Directory`], [`Failure::Log`].
+    /// Opens and locks the directory. Also returns the numbers of the logs in it.
     pub(crate) fn open(path: &Path, way: Way) -> Result<(Disks, Vec<u16>), Failure> {
         let failed = |source| match source {
             cored_wal::Error::Locked { .. } => Failure::Locked { path: path.to_owned(), pid: None },
@@ -115,10 +111,8 @@ impl Disks {
         DirectDisk::open(&self.directory, log, self.way)
     }
 
-    /// Reads a log completely, without changes, and passes each record to `visit`.
-    ///
-    /// # Errors
-    /// As [`Log::verify`]. `visit` has got the records before the damage.
+    /// Reads a whole log without modifying it, and passes each record to `visit`. On corruption,
+    /// `visit` has seen all earlier records.
     pub(crate) fn verify(
         &self,
         log: u16,
@@ -132,24 +126,25 @@ impl Disks {
 /// A log, what was read from it, and which entries its segments hold.
 type Opened = (Log<DirectDisk>, Recovered, Retained);
 
-/// The records that were read from a lane, and the draft in which its versions are installed.
+/// The records read from a lane, and the draft to which its versions were applied.
 type Drafted = (LaneRead, Draft);
 
-/// Size of the largest segments, so that `wal/` never has much more than the records that are needed. Besides these, each
-/// log has up to three segments' worth of space: in its oldest segment, in the newest one, and in the next one, which is
-/// prepared early. For all logs together that is half of what makes a checkpoint due, and at most 128 MiB, unless there
-/// are more than ten cores.
+/// The maximum segment size, chosen so that `wal/` is never much larger than the records it needs.
+/// Each log wastes up to three segments: its oldest, its latest, and the preallocated next one.
+/// Across all logs that is half the checkpoint threshold and at most 128 MiB, unless there are more
+/// than ten cores.
 pub(crate) fn segment_bytes(cores: u16, checkpoint_wal_bytes: u64) -> u64 {
     let all = checkpoint_wal_bytes.min(256 << 20) / 6;
     (all / u64::from(cores)).next_multiple_of(1 << 20).max(SEGMENT_BYTES_MIN)
 }
 
-/// Opens a log for each core, and reads the records of all logs above the newest checkpoint,
-/// whose state is `checkpoint` and whose keys are `base`. If a lane begins again after the checkpoint, writes that to its log.
+/// Opens one log per core, and replays all logs on top of the latest checkpoint, whose state is
+/// `checkpoint` and whose keys are `base`. If a lane has to restart after the checkpoint's cut,
+/// that is recorded in its log.
 ///
 /// # Errors
-/// A log is missing, damaged, belongs to another or an earlier member, or cannot be used. It was
-/// not changed then.
+/// A log is missing, corrupt, unusable, or belongs to another or an earlier member. It is left
+/// unmodified.
 pub(crate) fn open(
     data_dir: &mut DataDirectory,
     config: &Config,
@@ -161,14 +156,14 @@ pub(crate) fn open(
     let (mut disks, found) = all(data_dir, &config.wal_dir, way)?;
     disks.segment_bytes = segment_bytes(cores, config.checkpoint_wal_bytes);
     disks.first_segment_groups = (FIRST_SEGMENT_GROUPS / u64::from(cores)).clamp(2, 16);
-    // The first start notes its logs before it writes records.
+    // The first startup records its logs in the identity file before it writes any records.
     if data_dir.identity().logs == 0 {
         refuse_records(&disks, &found, data_dir.identity().owner())?;
     }
     let count = found.last().map_or(0, |newest| newest + 1).max(cores);
     let others = checkpoint.members.as_ref().map_or(0, |known| known.members.len() - 1);
     let is_alone = data_dir.was_created_single() && others == 0;
-    // Drafts contain everything in the logs. Only in a single member is all of that committed.
+    // Drafts apply everything in the logs, which is only known to be committed on a single member.
     let drafted = if is_alone {
         let (opened, read) = read_drafting(&disks, data_dir, count, checkpoint, base)?;
         join_drafts(read, checkpoint)?.map(|recovery| (opened, recovery))
@@ -181,8 +176,8 @@ pub(crate) fn open(
             if is_alone {
                 tracing::info!("reading the logs again, in the order of their revisions");
             }
-            // A first attempt has dropped its logs without closing them, as in a crash. So they can
-            // be opened again.
+            // If drafting was attempted, it dropped its logs without closing them, as a crash
+            // would, so they can be reopened.
             let (opened, read) = read_keeping(&disks, data_dir, count, checkpoint)?;
             let recovery = join(read, checkpoint)?;
             (opened, if data_dir.was_created_single() { recovery.whole()? } else { recovery })
@@ -203,7 +198,8 @@ pub(crate) fn open(
             logs.open.push(log);
             logs.retained.push(retained);
         } else {
-            // No core will write to this log, so unneeded segments must be removed now, and no file is kept for new ones.
+            // No core will write to this log, so remove its obsolete segments now and keep no spare
+            // files.
             let failed = |source| Failure::Log { log: number, source };
             log.keep_spares(false).map_err(failed)?;
             if let Some(first) = retained.first_needed(&checkpoint.lanes, 0) {
@@ -216,7 +212,7 @@ pub(crate) fn open(
     Ok(logs)
 }
 
-/// As [`Disks::open`]. Checks that no log of the member is missing.
+/// Like [`Disks::open`], but also checks that none of the member's logs is missing.
 fn all(data_dir: &DataDirectory, path: &Path, way: Way) -> Result<(Disks, Vec<u16>), Failure> {
     let (disks, found) = Disks::open(path, way)?;
     match (0..data_dir.identity().logs).find(|log| !found.contains(log)) {
@@ -225,8 +221,8 @@ fn all(data_dir: &DataDirectory, path: &Path, way: Way) -> Result<(Disks, Vec<u1
     }
 }
 
-/// Refuses logs with records for a new member. They belong to an earlier one, which had the same IDs because it was made
-/// with the same flags or from the same backup.
+/// Rejects non-empty logs for a new member. They belong to an earlier member that had the same IDs
+/// because it was created with the same flags or from the same backup.
 fn refuse_records(disks: &Disks, logs: &[u16], owner: Owner) -> Result<(), Failure> {
     for &log in logs {
         let read = disks.verify(log, owner, |_| ());
@@ -238,10 +234,7 @@ fn refuse_records(disks: &Disks, logs: &[u16], owner: Owner) -> Result<(), Failu
     Ok(())
 }
 
-/// Reads all logs completely, without changes. Returns the number of records and their bytes.
-///
-/// # Errors
-/// As [`open`].
+/// Reads all logs without modifying them. Returns the number of records and their total size.
 pub(crate) fn verify(data_dir: &DataDirectory, path: &Path) -> Result<(u64, u64), Failure> {
     let (mut records, mut bytes) = (0, 0);
     if data_dir.identity().logs == 0 && !path.exists() {
@@ -257,8 +250,8 @@ pub(crate) fn verify(data_dir: &DataDirectory, path: &Path) -> Result<(u64, u64)
     Ok((records, bytes))
 }
 
-/// Reads logs 0 to `count - 1` with one thread each. Meanwhile one thread for each lane installs
-/// its versions in a draft. If there is too little memory for all versions, they are only counted.
+/// Reads logs 0 to `count - 1`, one thread per log, while one thread per lane applies the versions
+/// to a draft. Once memory runs out, further versions are only counted.
 fn read_drafting(
     disks: &Disks,
     data_dir: &DataDirectory,
@@ -289,31 +282,32 @@ fn read_drafting(
         let lanes = LaneReaders { readers: &readers, batches };
         let opened = read_all(disks, data_dir, count, &lanes)?;
         (0..readers.len()).for_each(|lane| lanes.end(lane));
-        // This closes the channels, which ends the drafts.
+        // Closing the channels lets the draft threads finish.
         drop(lanes);
-        let drafts = all_of(drafts)?;
+        let drafts = join_all(drafts)?;
         Ok::<_, Failure>((opened, finish(readers)?.into_iter().zip(drafts).collect()))
     })?;
     memory.check()?;
     Ok((opened, drafted))
 }
 
-/// The memory for the versions in the logs. A member that has the same memory as before always has enough.
+/// Tracks the memory needed for the versions in the logs. A member restarted with the same memory
+/// limit always has enough.
 struct VersionsMemory {
-    /// What this process may use.
+    /// The process's memory limit.
     limit: u64,
-    /// What all versions need that were read so far.
+    /// Memory needed by the versions read so far.
     versions: AtomicU64,
 }
 
 impl VersionsMemory {
-    /// Adds versions. Returns whether there is memory for them.
+    /// Accounts for more versions. Returns whether they fit.
     fn add(&self, bytes: u64) -> bool {
         Self::needed(self.versions.fetch_add(bytes, Ordering::Relaxed) + bytes) <= self.limit
     }
 
     fn needed(versions: u64) -> u64 {
-        versions + versions.min(START_BYTES)
+        versions + versions.min(RECOVERY_OVERHEAD_BYTES)
     }
 
     fn check(self) -> Result<(), Failure> {
@@ -330,8 +324,7 @@ impl VersionsMemory {
     }
 }
 
-/// Reads logs 0 to `count - 1` with one thread each, and keeps their records without installing
-/// them.
+/// Reads logs 0 to `count - 1`, one thread per log, and keeps their records without applying them.
 fn read_keeping(
     disks: &Disks,
     data_dir: &DataDirectory,
@@ -353,27 +346,27 @@ fn read_all(
 ) -> Result<Vec<Opened>, Failure> {
     std::thread::scope(|scope| {
         let spawn = |number| scope.spawn(move || read(disks, data_dir, number, lanes));
-        all_of((0..count).map(spawn).collect())
+        join_all((0..count).map(spawn).collect())
     })
 }
 
 fn finish(readers: Vec<Mutex<LaneReader<'_>>>) -> Result<Vec<LaneRead>, Failure> {
-    let ended = |reader: Mutex<LaneReader<'_>>| {
+    let results = |reader: Mutex<LaneReader<'_>>| {
         Ok(reader.into_inner().unwrap_or_else(PoisonError::into_inner).finish()?)
     };
-    readers.into_iter().map(ended).collect()
+    readers.into_iter().map(results).collect()
 }
 
-/// Waits for all threads. Returns their results, or the first failure.
-fn all_of<T>(threads: Vec<ScopedJoinHandle<'_, Result<T, Failure>>>) -> Result<Vec<T>, Failure> {
-    let ended = threads.into_iter().map(|thread| thread.join().expect("a thread has panicked"));
-    ended.collect::<Vec<_>>().into_iter().collect()
+/// Joins all threads. Returns their results, or the first failure.
+fn join_all<T>(threads: Vec<ScopedJoinHandle<'_, Result<T, Failure>>>) -> Result<Vec<T>, Failure> {
+    let results = threads.into_iter().map(|thread| thread.join().expect("a thread has panicked"));
+    results.collect::<Vec<_>>().into_iter().collect()
 }
 
 /// The readers of all lanes, and the channels to their drafts.
 struct LaneReaders<'a, 'checkpoint> {
     readers: &'a [Mutex<LaneReader<'checkpoint>>],
-    /// One for each lane; empty without drafts.
+    /// One per lane; empty when not drafting.
     batches: Vec<DraftSender>,
 }
 
@@ -385,13 +378,13 @@ struct DraftSender {
 }
 
 impl DraftSender {
-    /// Sends a batch, and waits if the draft is far behind. A batch must be sorted before it is
-    /// installed: if the draft is behind, the reader sorts it here, otherwise the draft does.
+    /// Sends a batch, blocking if the draft is far behind. A batch must be sorted before it is
+    /// applied: the reader does that if the draft is behind, and otherwise leaves it to the draft.
     fn send(&self, mut batch: Batch) {
         if self.waiting.fetch_add(1, Ordering::Relaxed) > 0 {
             batch.sort();
         }
-        // Sending fails only if the draft's thread has panicked, which `all_of` reports.
+        // Sending fails only if the draft's thread has panicked, which `join_all` reports.
         let _ = self.sender.send(batch);
     }
 }
@@ -424,17 +417,17 @@ fn read(
 ) -> Result<Opened, Failure> {
     let failed = |source| Failure::Log { log: number, source };
     let mut retained = Retained::default();
-    let mut stranger = None;
+    let mut unknown_lane = None;
     let disk = disks.disk(number).map_err(failed)?;
     if number == 0 {
-        warn_of(disk.medium(), disks.directory.path());
+        warn_about_medium(disk.medium(), disks.directory.path());
     }
     let options = options(data_dir.identity().owner(), number);
     let Disks { segment_bytes, first_segment_groups, .. } = *disks;
     let options = Options { segment_bytes, first_segment_groups, ..options };
     let opened = Log::open(disk, options, |record| {
         if usize::from(record.lane) >= lanes.readers.len() {
-            return stranger = Some(record.lane);
+            return unknown_lane = Some(record.lane);
         }
         if let Some(index) = entry_index(record.kind, record.payload) {
             retained.append(record.segment, LaneId(record.lane), index, 0);
@@ -442,13 +435,13 @@ fn read(
         lanes.record(usize::from(record.lane), record.kind, record.payload.clone());
     });
     let (log, read) = opened.map_err(failed)?;
-    match stranger {
+    match unknown_lane {
         Some(lane) => Err(Failure::Lane { log: number, lane, lanes: data_dir.identity().lanes }),
         None => Ok((log, read, retained)),
     }
 }
 
-fn warn_of(medium: Medium, path: &Path) {
+fn warn_about_medium(medium: Medium, path: &Path) {
     let path = path.display();
     match medium {
         Medium::Direct => {}
@@ -465,7 +458,8 @@ fn options(owner: Owner, log: u16) -> Options {
     Options { log, owner, salt: salt(), ..Options::default() }
 }
 
-/// A number that clients cannot guess. The checksums of new segments are mixed with it.
+/// An unpredictable value that is mixed into the checksums of new segments, so that clients cannot
+/// forge them.
 pub(crate) fn salt() -> u64 {
     getrandom::u64().expect("the operating system has random numbers")
 }

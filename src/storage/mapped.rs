@@ -1,7 +1,8 @@
-//! Memory-mapped files, and a handler for SIGBUS. If the disk cannot read a page of a mapped file, the kernel sends
-//! SIGBUS to the thread that reads the memory, because there is no call that could return an error. The handler
-//! writes the file and offset to standard error, and ends the process with the exit code of a failed disk. A member of a
-//! cluster also writes them to a [file](note_failures_in), and repairs its data at the next start.
+//! Memory-mapped files and their SIGBUS handler. When the disk cannot read a mapped page, there is
+//! no call that could return an error, so the kernel sends SIGBUS to the reading thread. The
+//! handler prints the file and offset to standard error and exits with the disk-failure code. A
+//! cluster member also records them in a [file](note_failures_in), and repairs its data on the next
+//! startup.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -18,34 +19,37 @@ use memmap2::{Advice, UncheckedAdvice};
 
 use crate::mvcc::base::Image;
 
-/// The exit code of a member whose disk failed.
+/// The exit code for a disk failure.
 const DISK_FAILED: i32 = 20;
 
-/// The handler knows the paths of this many files; there are seldom more. For further files the kernel ends the process
-/// without a message.
-const NAMED_MAX: usize = 128;
+/// Maximum number of mappings that the handler can identify; there are rarely more. A fault in any
+/// other kills the process without a message.
+const MAPPINGS_MAX: usize = 128;
 
-/// Before a file is unmapped, its pages are dropped in steps of this size. A step takes about 0.1 ms.
+/// A file's pages are dropped in steps of this size before it is unmapped. A step takes about 0.1
+/// ms.
 const UNMAP_BYTES: usize = 4 << 20;
 
-/// All mappings with their paths. The signal handler reads it, so it has neither locks nor allocations.
-static NAMED: [Named; NAMED_MAX] = [const { Named::new() }; NAMED_MAX];
+/// The registry of mappings and their paths. The signal handler reads it, so it is lock-free and
+/// never allocates.
+static MAPPINGS: [Named; MAPPINGS_MAX] = [const { Named::new() }; MAPPINGS_MAX];
 
-static HANDLED: Once = Once::new();
+static INSTALL_HANDLER: Once = Once::new();
 
 /// See [`note_failures_in`].
 static NOTE: OnceLock<CString> = OnceLock::new();
 
-/// If the disk cannot read a page, the handler writes its offset and the path of its file to `path`.
+/// Makes the handler record the offset and file of an unreadable page in `path`.
 pub(crate) fn note_failures_in(path: &Path) {
-    // The path of a file has no zero.
+    // A file path cannot contain NUL.
     if let Ok(path) = CString::new(path.as_os_str().as_bytes()) {
         NOTE.get_or_init(|| path);
     }
 }
 
-/// One mapping, or a free entry if `len` is 0. To use an entry, a thread changes `len` from 0 to [`BEING_FILLED`],
-/// fills the other fields, and sets `len` to the length of the mapping, which makes the entry valid.
+/// A registry slot, free if `len` is 0. A thread claims it by changing `len` from 0 to
+/// [`BEING_FILLED`], fills in the other fields, and publishes it by setting `len` to the mapping's
+/// length.
 struct Named {
     len: AtomicUsize,
     start: AtomicUsize,
@@ -53,10 +57,10 @@ struct Named {
     path: AtomicPtr<libc::c_char>,
 }
 
-/// No file of blocks is so short.
+/// A sentinel length. No block file is this small.
 const BEING_FILLED: usize = 1;
 
-/// A file that is mapped for reading.
+/// A read-only memory-mapped file.
 pub(crate) struct MappedFile {
     // Dropped before `map`, because another file may be mapped at the same address next.
     _named: Option<Entry>,
@@ -64,24 +68,24 @@ pub(crate) struct MappedFile {
 }
 
 impl Drop for MappedFile {
-    /// Drops the pages in small steps before the file is unmapped. The kernel locks the address space of the process
-    /// while it unmaps, which would take long for a large file, and all other threads would have to wait.
+    /// Drops the pages in small steps before unmapping. The kernel locks the process's address
+    /// space during an unmap, which for a large file would stall all other threads.
     fn drop(&mut self) {
         for start in (0..self.map.len()).step_by(UNMAP_BYTES) {
             let len = UNMAP_BYTES.min(self.map.len() - start);
-            // SAFETY: if a dropped page of a file is accessed, the kernel reads it again. And nothing accesses it any
-            // more.
+            // SAFETY: the kernel re-reads a dropped file page on access, and nothing accesses the
+            // mapping any more.
             let advised =
                 unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, len) };
             if advised.is_err() {
-                // Then unmapping drops all pages at once.
+                // The unmap then drops the remaining pages in one go.
                 return;
             }
         }
     }
 }
 
-/// An entry in [`NAMED`], with the path that it points to.
+/// A claimed slot in [`MAPPINGS`], and the path that it points to.
 struct Entry {
     at: &'static Named,
     _path: CString,
@@ -90,18 +94,16 @@ struct Entry {
 impl MappedFile {
     /// Maps a whole file.
     ///
-    /// # Errors
-    /// Those of the operating system.
-    ///
     /// # Safety
-    /// The parts of the file that are read must not change, and the file must not be truncated while it is mapped.
+    /// The parts of the file that are read must not change, and the file must not be truncated
+    /// while it is mapped.
     pub(crate) unsafe fn open(path: &Path) -> io::Result<MappedFile> {
-        HANDLED.call_once(handle);
+        INSTALL_HANDLER.call_once(handle);
         let file = File::open(path)?;
         // SAFETY: guaranteed by the caller.
         let map = unsafe { memmap2::Mmap::map(&file) }?;
-        // Without readahead. Otherwise, with a store that is larger than memory, each read of a key would load 128
-        // KiB and displace as much.
+        // Disable readahead. With a store larger than memory, each key read would otherwise load
+        // and evict 128 KiB.
         map.advise(Advice::Random)?;
         let path = CString::new(path.as_os_str().as_bytes())?;
         let named = Entry::new(map.as_ptr() as usize, map.len(), path);
@@ -114,20 +116,20 @@ impl Image for MappedFile {
         &self.map
     }
 
-    /// Asks the kernel to read this part at once, not page by page.
+    /// Asks the kernel to prefetch the whole range instead of faulting it in page by page.
     fn will_read(&self, part: Range<usize>) {
         // If this fails, reading is only slower.
         let _ = self.map.advise_range(Advice::WillNeed, part.start, part.len());
     }
 
     fn evict(&self, part: Range<usize>) {
-        // SAFETY: it takes a number and returns one.
+        // SAFETY: `sysconf` takes no pointers.
         let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-        // Only whole pages: the others have more than this part.
+        // Evict only whole pages, because partial ones also hold other data.
         let pages = part.start.next_multiple_of(page)..part.end / page * page;
         let Some(bytes) = self.map.get(pages) else { return };
-        // SAFETY: the bytes are mapped and do not change: the kernel reads them again when they are accessed. If this
-        // fails, it evicts other pages when it needs memory.
+        // SAFETY: the range is mapped and its contents do not change: the kernel re-reads it on
+        // access. If the call fails, the kernel evicts other pages when it needs memory.
         unsafe { libc::madvise(bytes.as_ptr().cast_mut().cast(), bytes.len(), libc::MADV_PAGEOUT) };
     }
 }
@@ -136,7 +138,7 @@ impl Entry {
     fn new(start: usize, len: usize, path: CString) -> Option<Entry> {
         let is_free =
             |at: &&Named| at.len.compare_exchange(0, BEING_FILLED, SeqCst, SeqCst).is_ok();
-        let at = NAMED.iter().find(is_free)?;
+        let at = MAPPINGS.iter().find(is_free)?;
         at.start.store(start, SeqCst);
         at.path.store(path.as_ptr().cast_mut(), SeqCst);
         at.len.store(len.max(BEING_FILLED), SeqCst);
@@ -164,11 +166,11 @@ impl Named {
     }
 }
 
-/// Installs the handler for SIGBUS. It runs on the alternate signal stack, which every thread of Rust has.
+/// Installs the SIGBUS handler. It runs on the alternate signal stack, which every Rust thread has.
 fn handle() {
     let handler: extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void) = on_sigbus;
-    // SAFETY: all zeros is a valid `sigaction`, the handler is async-signal-safe, and both pointers are valid during
-    // the call. If it fails, only the message is missing.
+    // SAFETY: all zeros is a valid `sigaction`, the handler is async-signal-safe, and both pointers
+    // are valid during the call. If it fails, only the message is missing.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = handler as usize;
@@ -177,15 +179,15 @@ fn handle() {
     }
 }
 
-/// Reports file and offset, and ends the process. If the address is in no known mapping, restores the default action,
-/// so that the kernel ends the process.
+/// Reports the file and offset, and exits. If the address is not in a known mapping, restores the
+/// default action so that the kernel kills the process.
 extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t`, which has an address for SIGBUS.
     let address = unsafe { (*info).si_addr() } as usize;
-    let found = NAMED.iter().find_map(|named| Some((named, named.offset(address)?)));
+    let found = MAPPINGS.iter().find_map(|named| Some((named, named.offset(address)?)));
     let Some((named, offset)) = found else {
-        // SAFETY: the call takes no memory. When the handler returns, the read is repeated, and the kernel ends the
-        // process.
+        // SAFETY: `signal` takes no pointers. When the handler returns, the read faults again and
+        // the kernel kills the process.
         unsafe { libc::signal(libc::SIGBUS, libc::SIG_DFL) };
         return;
     };
@@ -202,24 +204,26 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
         offset,
         b" (SIGBUS); the member has to stop, acknowledged writes are safe unless the disk has lost them\n",
     ]);
-    // SAFETY: the call takes no memory and ends the process at once.
+    // SAFETY: `_exit` takes no pointers and never returns.
     unsafe { libc::_exit(DISK_FAILED) }
 }
 
-/// Writes the file of [`note_failures_in`]. The process ends next, which closes it.
+/// Writes the file set by [`note_failures_in`]. It is not closed, because the process is about to
+/// exit.
 fn note(offset: &[u8], path: &[u8]) {
     let Some(note) = NOTE.get() else { return };
     let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC;
-    // SAFETY: the path ends with a zero. This call is allowed in a signal handler.
+    // SAFETY: the path is NUL-terminated, and `open` is async-signal-safe.
     let file = unsafe { libc::open(note.as_ptr(), flags, 0o600) };
     for text in [offset, b" ", path] {
         write(file, text);
     }
 }
 
-/// Writes by a system call, which is allowed in a signal handler.
+/// Writes with a raw system call, which is async-signal-safe.
 fn write(file: libc::c_int, text: &[u8]) {
-    // SAFETY: the kernel only reads the bytes, which outlive the call. An error could not be reported anywhere.
+    // SAFETY: the kernel only reads the bytes, which outlive the call. An error could not be
+    // reported anywhere.
     let _ = unsafe { libc::write(file, text.as_ptr().cast(), text.len()) };
 }
 
@@ -257,51 +261,52 @@ mod tests {
         note_failures_in(&path.with_extension("note"));
         let map = (!path.ends_with("unnamed")).then_some(&mapped);
         if map.is_none() {
-            NAMED.iter().for_each(|named| named.len.store(0, SeqCst));
+            MAPPINGS.iter().for_each(|named| named.len.store(0, SeqCst));
         }
         let file = fs::OpenOptions::new().write(true).open(path).expect("opened");
-        file.set_len(4096).expect("cut");
-        // In another thread, because cores read in threads, too.
+        file.set_len(4096).expect("truncated");
+        // Read on a spawned thread, as the cores do.
         let first = mapped.bytes()[4095];
         let read = std::thread::scope(|scope| {
             scope.spawn(|| std::hint::black_box(mapped.bytes()[2 * 4096 + 17])).join()
         });
-        panic!("{first} {read:?}: it was there");
+        panic!("{first} {read:?}: the read did not fault");
     }
 
-    /// Runs the test above in a child process. Returns its exit status, its standard error, and the path of the file.
+    /// Runs the test above in a child process. Returns its exit status, its standard error, and the
+    /// path of the file.
     fn child(name: &str) -> (std::process::ExitStatus, String, String) {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join(name);
         fs::write(&path, [7; 4 * 4096]).expect("written");
-        let mut command = Command::new(std::env::current_exe().expect("a program"));
+        let mut command = Command::new(std::env::current_exe().expect("the test binary"));
         command.args([
             "--exact",
             "storage::mapped::tests::child_that_reads_what_is_gone",
             "--nocapture",
         ]);
         let output = command.env(FILE, &path).output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         if name == "named" {
             let note = fs::read_to_string(path.with_extension("note")).expect("a note");
             assert_eq!(note, format!("8209 {}", path.display()));
         }
-        (output.status, said, path.display().to_string())
+        (output.status, stderr, path.display().to_string())
     }
 
     #[test]
-    fn a_page_that_can_not_be_read_ends_the_process_with_file_and_place() {
-        let (status, said, path) = child("named");
-        assert_eq!(status.code(), Some(DISK_FAILED), "{said}");
+    fn an_unreadable_page_exits_the_process_with_file_and_offset() {
+        let (status, stderr, path) = child("named");
+        assert_eq!(status.code(), Some(DISK_FAILED), "{stderr}");
         let line = format!("cored: {path}: the disk cannot read the page at byte 8209 (SIGBUS); ");
-        assert!(said.contains(&line), "{said}");
+        assert!(stderr.contains(&line), "{stderr}");
     }
 
     #[test]
-    fn any_other_bus_error_ends_it_as_ever() {
-        let (status, said, _) = child("unnamed");
-        assert_eq!(status.signal(), Some(libc::SIGBUS), "{said}");
-        assert!(!said.contains("cannot read"), "{said}");
+    fn other_bus_errors_get_the_default_action() {
+        let (status, stderr, _) = child("unnamed");
+        assert_eq!(status.signal(), Some(libc::SIGBUS), "{stderr}");
+        assert!(!stderr.contains("cannot read"), "{stderr}");
     }
 
     #[test]

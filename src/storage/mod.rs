@@ -1,18 +1,18 @@
-//! Everything that reads or writes the data directory of a member. Only the certificates of `--auto-tls` there are
-//! written by [`tls`](crate::tls).
+//! All access to a member's data directory, except for the `--auto-tls` certificates, which
+//! [`tls`](crate::tls) writes.
 //!
 //! ```text
-//! data_dir       creates and locks it; who the member is
-//! logs           opens and reads the logs               forced   leaves the other members behind
+//! data_dir       creates and locks it; the member's identity
+//! logs           opens and reads the logs               forced   --force-new-cluster
 //! checkpoints    checkpoint files                       mapped   memory-mapped files
 //! background     the thread that builds checkpoints     backups  streams them to clients
-//! disk_reserve   disk space for a full disk             files    atomic and durable changes of files
+//! disk_reserve   emergency space for a full disk        files    atomic and durable file operations
 //!
-//! verify, dump   check and print the directory of a member that is stopped
-//! restore        makes a directory from a backup     convert  makes one from etcd's
+//! verify, dump   check and print a stopped member's directory
+//! restore        creates a directory from a backup      convert  converts etcd's in place
 //! ```
 //!
-//! Who reads what at a start is in [`node::run`](crate::node::run).
+//! [`node::run`](crate::node::run) shows the order in which these are used at startup.
 
 pub(crate) mod background;
 pub(crate) mod backups;

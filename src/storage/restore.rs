@@ -1,8 +1,8 @@
-//! Makes the data directory of a new member with the state of a backup: a checkpoint and an identity file. The logs are
-//! made at the first start.
+//! Creates a new member's data directory from a backup: a checkpoint and an identity file. The logs
+//! are created on first startup.
 //!
-//! The caller writes the blocks of the checkpoint. The identity file is written last, so no member starts on an
-//! incomplete directory.
+//! The caller writes the checkpoint's blocks. The identity file is written last, so no member can
+//! start on an incomplete directory.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, BufWriter, Write as _};
@@ -25,30 +25,30 @@ use crate::node::{Failure, bootstrap};
 use crate::redo::{self, Record};
 use crate::release::Release;
 
-/// The number of the first checkpoint, and of its file of blocks.
+/// The number of the first checkpoint and its block file.
 const NUMBER: u64 = 1;
 
-/// The restored state stands for the first entry of each lane. So a member with empty logs lacks entries, and must copy a
-/// checkpoint (R14). Otherwise it would apply the logs to an empty store.
+/// The restored state counts as each lane's first entry. A member with empty logs is therefore
+/// missing entries and must fetch a checkpoint (R14), instead of applying the logs to an empty
+/// store.
 const CUT: Cut = Cut { index: 1, term: 1 };
 
-/// The state of the new member, except its keys.
+/// The new member's initial state, except for its keys.
 #[derive(Debug)]
 pub struct Beginning {
-    /// The revision.
     pub at: Revision,
-    /// The compacted revision.
     pub compacted: Revision,
     /// Redo records of the control state.
     pub control: Vec<u8>,
-    /// Identifies the keys: the first bytes of the backup's SHA-256. The new cluster ID is derived from it and from the
-    /// other fields. So it differs from the original one, and members that begin with different states reject each other.
-    /// `None` for the ID that the flags determine.
+    /// A fingerprint of the keys: the first bytes of the backup's SHA-256. The new cluster ID is
+    /// derived from it and the other fields, so it differs from the original's, and members
+    /// restored from different states reject each other. If `None`, the ID depends only on the
+    /// flags.
     pub mark: Option<u64>,
 }
 
 impl Beginning {
-    /// A hash of the whole state; `None` without a mark.
+    /// A hash of the whole state, or `None` without a fingerprint.
     fn hash(&self) -> Option<u64> {
         let Beginning { at, compacted, control, mark } = self;
         let numbers = [(*mark)?.to_le_bytes(), at.0.to_le_bytes(), compacted.0.to_le_bytes()];
@@ -57,37 +57,33 @@ impl Beginning {
     }
 }
 
-/// The IDs of the new member.
+/// The restored member's IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// The ID of the new cluster.
     pub cluster: u64,
-    /// The ID of the member.
     pub member: u64,
 }
 
-/// Creates the directory `member` in `config.data_dir`; it must have no data. `fill` writes all blocks and returns
-/// their references.
-///
-/// # Errors
-/// Those of `fill`, [`Failure::Directory`] and [`Failure::Locked`]. The new files are removed then.
+/// Creates the `member` directory in `config.data_dir`, which must not contain member data. `fill`
+/// writes all blocks and returns their references. On failure, the new files are removed.
 pub fn restore<E: From<Failure>>(
     config: &Config,
-    beginning: Beginning,
+    initial: Beginning,
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
 ) -> Result<Restored, E> {
     let mut of_backup = config.clone();
-    if let Some(hash) = beginning.hash() {
+    if let Some(hash) = initial.hash() {
         of_backup.cluster_token += &format!("\0{hash:016x}");
     }
-    restore_as(config, bootstrap::members(&of_backup).map_err(Failure::from)?, beginning, fill)
+    restore_as(config, bootstrap::members(&of_backup).map_err(Failure::from)?, initial, fill)
 }
 
-/// As [`restore`], with these members and IDs instead of those of the flags and the mark.
+/// Like [`restore`], but with the given membership and IDs instead of deriving them from the flags
+/// and the fingerprint.
 pub(super) fn restore_as<E: From<Failure>>(
     config: &Config,
     members: Members,
-    beginning: Beginning,
+    initial: Beginning,
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
 ) -> Result<Restored, E> {
     let existed = config.data_dir.is_dir();
@@ -97,8 +93,8 @@ pub(super) fn restore_as<E: From<Failure>>(
         let (path, source) = (data_dir.path().to_owned(), io::ErrorKind::AlreadyExists.into());
         return Err(Failure::Directory { path, source }.into());
     }
-    let done = write(&mut data_dir, &directory, beginning, fill).and_then(|restored| {
-        // As etcdutl does: scripts move this directory into place, or test for it.
+    let done = write(&mut data_dir, &directory, initial, fill).and_then(|restored| {
+        // Create it as etcdutl does, because scripts move it into place or test for it.
         let failed = |source| Failure::Directory { path: config.wal_dir.clone(), source };
         make_directory(&config.wal_dir).map_err(failed)?;
         Ok(restored)
@@ -117,7 +113,7 @@ pub(super) fn restore_as<E: From<Failure>>(
 fn write<E: From<Failure>>(
     data_dir: &mut DataDirectory,
     directory: &Path,
-    beginning: Beginning,
+    initial: Beginning,
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
 ) -> Result<Restored, E> {
     let failed = |path: &Path| {
@@ -133,9 +129,10 @@ fn write<E: From<Failure>>(
         fs::remove_file(&path).map_err(failed(&path))?;
     }
     let identity = data_dir.identity().clone();
-    let Beginning { at, compacted, mut control, .. } = beginning;
+    let Beginning { at, compacted, mut control, .. } = initial;
     let lanes = usize::from(identity.lanes);
-    // A cluster that began empty can have the same first entries, but its epochs contradict this one (R5).
+    // A cluster that started empty can have the same first entries, but its epochs contradict this
+    // one (R5).
     let barriers = vec![(CUT.index, CUT.term); lanes];
     let epoch = Record::Epoch { epoch: CUT.term, cut: at, barriers };
     redo::encode(&mut control, &epoch, Release::OLDEST);

@@ -1,7 +1,7 @@
-//! Verifies the data directory of a stopped member: identity, all blocks of the checkpoint, and all logs. It also finds
-//! damaged blocks that a start would not read at once.
+//! Verifies a stopped member's data directory: the identity file, every checkpoint block, and all
+//! logs. Unlike startup, it also finds corruption in blocks that are only read on demand.
 //!
-//! It changes nothing, but locks the directory, so that no member starts meanwhile.
+//! It locks the directory so that no member can start, but does not modify it.
 
 use std::fmt;
 use std::path::Path;
@@ -13,22 +13,20 @@ use crate::config::WAL_DIR;
 use crate::keys::Revision;
 use crate::node::Failure;
 
-/// The content of a data directory without errors.
+/// A summary of an intact data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// The ID of the cluster.
     pub cluster: u64,
-    /// The ID of the member.
     pub member: u64,
     /// Revision of the checkpoint, if there is one.
     pub checkpoint: Option<Revision>,
     /// Number of blocks in the checkpoint.
     pub blocks: usize,
-    /// Number of keys in the checkpoint, without deleted ones.
+    /// Number of live keys in the checkpoint.
     pub keys: u64,
     /// Number of records in the logs.
     pub records: u64,
-    /// Bytes of these records.
+    /// Total size of those records.
     pub bytes: u64,
 }
 
@@ -49,10 +47,9 @@ impl fmt::Display for Verified {
     }
 }
 
-/// Verifies the data directory `data_dir`. Its logs are in `wal_dir`, by default in `data_dir/member/wal`.
-///
-/// # Errors
-/// The first error that is found, with the message of a start; [`Failure::Locked`] if a member runs on the directory.
+/// Verifies `data_dir`, whose logs are in `wal_dir` (by default `data_dir/member/wal`). Returns the
+/// first error found, with the same message as startup would, or [`Failure::Locked`] if a member is
+/// using the directory.
 pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Verified, Failure> {
     let opened = DataDirectory::existing(data_dir)?;
     let identity = opened.identity();

@@ -1,5 +1,5 @@
-//! Converts a checkpoint to etcd's format while it is sent. Each backup has a thread, which reads the mapped checkpoint
-//! three times:
+//! Converts a checkpoint to etcd's format while it is sent. Each backup has a thread, which reads
+//! the mapped checkpoint three times:
 //!
 //! ```text
 //! check     every block, in key order         corrupt bytes must not get a valid SHA-256
@@ -7,8 +7,9 @@
 //! write     every version, by revision        as fast as the client receives it
 //! ```
 //!
-//! There is no temporary file, so a backup needs no disk space and leaves nothing behind. Its memory is about 100 bytes
-//! for each block, the leases and users, a few chunks, and three copies of the largest value.
+//! There is no temporary file, so a backup needs no disk space and leaves nothing behind. It needs
+//! memory for about 100 bytes per block, the leases and users, a few chunks, and three copies of
+//! the largest value.
 
 use std::future::poll_fn;
 use std::io::{self, BufWriter, Write};
@@ -33,7 +34,7 @@ use crate::storage::checkpoints::Found;
 /// Largest chunk that the thread passes to the core.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Chunks that may wait for the client.
+/// Maximum chunks queued for the client.
 const CHUNKS_MAX: usize = 2;
 
 /// The core's end of a conversion. Dropping it cancels the thread.
@@ -43,12 +44,9 @@ pub(super) struct Conversion {
 }
 
 impl Conversion {
-    /// Starts the thread, and waits until it has measured the file.
-    ///
-    /// # Errors
-    /// The checkpoint is corrupt, or the thread cannot be started.
+    /// Spawns the thread and waits until it has validated the checkpoint and measured the output.
     pub(super) async fn start(found: Found, slot: Slot) -> io::Result<Conversion> {
-        // The sender has a place of its own in the channel.
+        // The channel has one extra slot per sender.
         let (mut sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
         let (measured, len_bytes) = oneshot::channel();
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
@@ -100,7 +98,7 @@ fn convert(found: &Found, measured: oneshot::Sender<u64>, chunks: &mut Sender) -
     layout.write(&mut out, |file| etcd::write(file, &backup, versions(base)))
 }
 
-/// All versions in the order of their revisions.
+/// Iterates over all versions in revision order.
 fn versions(base: &Base) -> impl Iterator<Item = io::Result<VersionRef<'_>>> {
     let all: Box<dyn Iterator<Item = Result<VersionRef<'_>, Corrupt>>> =
         if base.file_bytes() > limits::memory_bytes() / 2 {
@@ -112,7 +110,7 @@ fn versions(base: &Base) -> impl Iterator<Item = io::Result<VersionRef<'_>>> {
     all.map(|version| version.map_err(io::Error::other))
 }
 
-/// Passes what is written to the core.
+/// A writer that sends its bytes to the core in chunks.
 struct Chunks<'s>(&'s mut Sender);
 
 impl Write for Chunks<'_> {
@@ -126,7 +124,7 @@ impl Write for Chunks<'_> {
     }
 }
 
-/// Blocks while [`CHUNKS_MAX`] chunks wait.
+/// Blocks while [`CHUNKS_MAX`] chunks are queued.
 fn send(sender: &mut Sender, chunk: io::Result<Bytes>) -> io::Result<()> {
     let ready = block_on(poll_fn(|cx| sender.poll_ready(cx)));
     ready.and_then(|()| sender.start_send(chunk)).map_err(|_| cancelled())

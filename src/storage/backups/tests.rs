@@ -12,7 +12,7 @@ use crate::mvcc::build::{Builder, Memory};
 
 const KEYS: i64 = 2_000;
 
-/// Two versions of each key, 4 MB in all. The order of the revisions is not that of the keys.
+/// A checkpoint with two versions per key, 4 MB in total. Revision order differs from key order.
 fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> Newest {
     let mut memory = Memory::new(0);
     let mut builder = Builder::new(&mut memory, Revision::ZERO);
@@ -40,7 +40,7 @@ fn backups(newest: &Newest) -> Backups {
 }
 
 #[test]
-fn etcds_format_has_all_versions_in_the_order_of_their_revisions() {
+fn etcd_format_has_all_versions_in_revision_order() {
     let newest = checkpoint(|_| ());
     let mut backup = block_on(backups(&newest).open(Format::Etcd)).expect("a backup");
     let chunks = std::iter::repeat_with(|| block_on(backup.read()).expect("a chunk"));
@@ -76,7 +76,7 @@ fn a_cancelled_conversion_releases_its_slot() {
 }
 
 #[test]
-fn a_member_sends_only_some_backups_at_the_same_time() {
+fn concurrent_backups_are_limited() {
     let newest = checkpoint(|_| ());
     let cores = [(); 2].map(|()| backups(&newest));
     let formats = [Format::Etcd, Format::Native];

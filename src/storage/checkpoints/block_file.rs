@@ -1,4 +1,4 @@
-//! Writes the blocks of a checkpoint to a file, throttled so that clients hardly notice it.
+//! Writes a checkpoint's blocks to a file, throttled to minimize the impact on clients.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -22,10 +22,10 @@ pub(super) struct BlockFile {
     path: PathBuf,
     file: File,
     buffer: Buffer,
-    /// File offset of the buffer.
+    /// File offset of the start of `buffer`.
     offset: u64,
     pace: Pace,
-    /// The size of the last checkpoint. If all of its blocks change, about so much is written.
+    /// The previous checkpoint's size, which is roughly what gets written if every block changes.
     base_bytes: u64,
     /// The memory that this process may use.
     memory_bytes: u64,
@@ -38,8 +38,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Called after each piece of work: sleeps in proportion to its duration, unless throttling is off. `percent` of the
-    /// checkpoint is built, less than 100.
+    /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
+    /// disabled. `percent` is the build's progress, below 100.
     pub(super) fn pause(&mut self, percent: u8) {
         if !self.hurry.is_on(percent) {
             thread::sleep(self.began.elapsed() * PAUSE);
@@ -48,43 +48,43 @@ impl Pace {
     }
 }
 
-/// Turns throttling off: for good when the member stops, for one checkpoint until it is as far as it should
-/// be, and while another member waits for a checkpoint.
+/// Overrides throttling: permanently at shutdown, while a build is behind its target progress, and
+/// while a peer is waiting for a checkpoint.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hurry(Arc<Reasons>);
 
 #[derive(Debug, Default)]
 struct Reasons {
     stops: AtomicBool,
-    /// How much of the checkpoint should be built by now.
+    /// The build's target progress.
     percent: AtomicU8,
-    /// How many members wait.
+    /// Number of waiting peers.
     waiting: AtomicUsize,
 }
 
-/// A member waits for a checkpoint until this is dropped.
-pub(crate) struct Awaited(Hurry);
+/// A guard that disables throttling while a peer waits for a checkpoint.
+pub(crate) struct WaiterGuard(Hurry);
 
 impl Hurry {
-    /// Turns throttling off for good.
+    /// Disables throttling permanently.
     pub(crate) fn begin_for_good(&self) {
         self.0.stops.store(true, Relaxed);
     }
 
-    /// Turns throttling off until so much of the current checkpoint is built.
+    /// Disables throttling until the current build reaches `percent`.
     pub(crate) fn until(&self, percent: u8) {
         self.0.percent.fetch_max(percent, Relaxed);
     }
 
-    /// Called before a checkpoint is built: it is throttled again.
+    /// Resets the target progress. Call before each build.
     pub(crate) fn end(&self) {
         self.0.percent.store(0, Relaxed);
     }
 
-    /// Another member waits for a checkpoint: turns throttling off until it has one.
-    pub(crate) fn await_checkpoint(&self) -> Awaited {
+    /// Disables throttling until the returned guard is dropped.
+    pub(crate) fn await_checkpoint(&self) -> WaiterGuard {
         self.0.waiting.fetch_add(1, Relaxed);
-        Awaited(self.clone())
+        WaiterGuard(self.clone())
     }
 
     pub(crate) fn is_awaited(&self) -> bool {
@@ -96,7 +96,7 @@ impl Hurry {
     }
 }
 
-impl Drop for Awaited {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
         self.0.0.waiting.fetch_sub(1, Relaxed);
     }
@@ -124,13 +124,13 @@ impl BlockFile {
         self.file.write_all_at(&self.buffer, self.offset).map_err(failed_in(&self.path))?;
         self.offset += self.buffer.len() as u64;
         self.buffer.clear();
-        // The second half of the work is to read the blocks back.
+        // Writing counts as the first half of the build, and reading back as the second.
         let percent = (self.offset * 50).checked_div(self.base_bytes).unwrap_or(0);
         self.pace.pause(percent.min(50) as u8);
         Ok(())
     }
 
-    /// Writes the rest and syncs the file. Returns whether the file has any blocks.
+    /// Flushes and syncs the file. Returns whether it contains any blocks.
     pub(super) fn finish(&mut self) -> Result<bool, BuildError> {
         self.write()?;
         files::step().map_err(failed_in(&self.path))?;

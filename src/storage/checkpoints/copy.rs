@@ -1,5 +1,6 @@
-//! Copies checkpoints between members (R14). The newest checkpoint is sent in the format of a backup. The receiver
-//! makes it its own newest checkpoint, and loads it at its next start.
+//! Transfers checkpoints between members (R14). The sender streams its latest checkpoint in the
+//! backup format. The receiver publishes it as its own latest checkpoint and loads it after a
+//! restart.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -19,32 +20,33 @@ use crate::replay::CheckpointState;
 use crate::storage::backups::Newest;
 use crate::storage::files::{self, FILE_MODE};
 
-/// Longest manifest that is accepted. It has about 100 bytes for each block of 256 KiB, so this is enough for terabytes.
+/// Maximum accepted manifest size. A manifest has about 100 bytes per 256 KiB block, so this covers
+/// terabytes.
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
-/// Another member that asks for a checkpoint waits this long for a new one, and then asks again.
+/// How long a peer's request waits for a new checkpoint before the peer has to retry.
 pub(crate) const MADE_WITHIN: Duration = Duration::from_secs(10);
 
-/// After each block that was sent, the entries after the checkpoint are kept for this time, in which the other member
-/// receives the next block, or starts.
-const KEPT_MS: u64 = 30_000;
+/// After each block sent, the entries that follow the checkpoint are retained for this long, giving
+/// the peer time to receive the next block or to start up.
+const ENTRY_RETENTION_MS: u64 = 30_000;
 
-/// Sends the newest checkpoint to other members.
+/// Sends the latest checkpoint to peers.
 pub(crate) struct Outgoing {
     pub path: PathBuf,
     pub newest: Newest,
     pub order: Arc<Order>,
     pub clock: Clock,
-    /// How long another member waits for a new checkpoint.
+    /// How long a request waits for a new checkpoint.
     pub made_within: Duration,
     pub hurry: Hurry,
-    /// Wakes the core that makes checkpoints.
+    /// Wakes the core that schedules checkpoints.
     pub ring: Box<dyn Fn() + Send + Sync>,
 }
 
 impl Outgoing {
-    /// Returns a checkpoint that has what another member needs, such that this member has all entries after it. Makes one
-    /// if necessary. Members of `release` can read it.
+    /// Returns a checkpoint that satisfies `needs`, is readable by `release`, and whose subsequent
+    /// entries this member still has. Requests a new one if necessary.
     fn checkpoint(&self, needs: &Needs, release: Release) -> Option<Found> {
         let awaited = self.hurry.await_checkpoint();
         let found = self.newest.wait_for(self.made_within, |found| {
@@ -62,14 +64,14 @@ impl Outgoing {
         });
         drop(awaited);
         if !self.hurry.is_awaited() {
-            // The checkpoint that was in progress was enough. No other one is necessary.
+            // No peer is waiting any more, so withdraw the request for another checkpoint.
             let _ = self.order.take_checkpoint_request();
         }
         found
     }
 
     fn keep_entries(&self) {
-        self.order.keep_for_copy(self.clock.now_ms() + KEPT_MS);
+        self.order.keep_for_copy(self.clock.now_ms() + ENTRY_RETENTION_MS);
     }
 }
 
@@ -111,19 +113,16 @@ impl CheckpointSource for Outgoing {
 }
 
 impl Checkpoints {
-    /// What this member needs of the checkpoint of another one.
+    /// What a peer's checkpoint must contain to be useful to this member.
     pub(crate) fn needs(&self) -> Needs {
         self.newest().map_or_else(Needs::default, |found| found.manifest.needs())
     }
 
-    /// Receives the checkpoint of another member. Publishes it as the newest one, joined with the own one
-    /// ([`Manifest::join`]). Returns the revision.
-    ///
-    /// # Errors
-    /// [`BuildError`]
+    /// Receives a peer's checkpoint, joins it with the local one ([`Manifest::join`]), and
+    /// publishes the result. Returns its revision.
     pub(crate) fn receive(&mut self, from: &mut impl Read) -> Result<i64, BuildError> {
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
-        // The longer it takes, the more entries are missing after it.
+        // Do not throttle: the longer the transfer takes, the further behind this member falls.
         self.hurry.until(100);
         let number = self.next;
         self.next += 1;
@@ -153,9 +152,9 @@ impl Checkpoints {
         if manifest.cluster != self.identity.cluster
             || manifest.cuts.len() != usize::from(self.identity.lanes)
         {
-            return Err(damaged("it is of another cluster".to_owned()));
+            return Err(damaged("it belongs to another cluster".to_owned()));
         }
-        // `join` would leave out all records after one that it cannot read.
+        // `join` would silently drop all records after one that it cannot decode.
         CheckpointState::of(&manifest).map_err(|error| damaged(error.to_string()))?;
         let own = self.newest().map(|found| &*found.manifest);
         let (joined, is_theirs) = Manifest::join(own, manifest);
@@ -164,7 +163,8 @@ impl Checkpoints {
             self.publish(&manifest)?;
             return Ok(manifest);
         }
-        // The whole stream is stored as the block file: the offsets in the manifest are those of the stream.
+        // Store the whole stream as the block file, because the manifest's offsets refer to the
+        // stream.
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(FILE_MODE);
         let mut file = options.open(&path).map_err(failed_in(&path))?;
@@ -175,14 +175,14 @@ impl Checkpoints {
             block.resize((row.len as usize).next_multiple_of(ALIGN_BYTES as usize), 0);
             from.read_exact(&mut block).map_err(failed_in(&path))?;
             if crc32c::crc32c(&block[..row.len as usize]) != row.crc {
-                return Err(damaged(format!("the block at {} is damaged", row.offset)));
+                return Err(damaged(format!("the block at {} is corrupt", row.offset)));
             }
             file.write_all(&block).map_err(failed_in(&path))?;
             files::begin_writing(&file, written, block.len());
             written += block.len() as u64;
         }
-        // The blocks are not read back from the disk: that would take as long as all the rest, and a damaged one can be
-        // replaced, since other members have the same data.
+        // Skip the read-back: it would double the transfer time, and a corrupt block can be
+        // repaired from a peer.
         file.sync_all().map_err(failed_in(&path))?;
         self.publish(&manifest)?;
         Ok(manifest)
@@ -196,7 +196,7 @@ mod tests {
     use crate::keys::LaneId;
 
     #[test]
-    fn a_member_goes_on_from_the_checkpoint_of_another_one() {
+    fn a_member_resumes_from_a_peers_checkpoint() {
         let (from, checkpoints) = Disk::with(3000);
         let newest = Newest::default();
         newest.set(checkpoints.newest().cloned());
@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(sent(&further), (false, Vec::new()));
         let _other = source.hurry.await_checkpoint();
         assert_eq!(sent(&further), (false, Vec::new()));
-        assert!(order.take_checkpoint_request(), "a newer one is made for a member that waits");
+        assert!(order.take_checkpoint_request(), "a newer one is requested for a waiting peer");
         order.set_forgotten(LaneId(1), u64::MAX);
         assert!(!sent(&Needs::default()).0, "the entries after it are gone");
         order.set_forgotten(LaneId(1), 0);
@@ -247,7 +247,7 @@ mod tests {
         drop(own);
         let mut own = to.open();
         assert_eq!(own.newest().expect("still there").manifest.number, before);
-        own.receive(&mut &bytes[1..]).expect("sound");
+        own.receive(&mut &bytes[1..]).expect("valid");
         drop(own);
         let keys = |found: Option<&super::super::Found>| found.expect("a checkpoint").base.keys();
         assert_eq!(keys(to.open().newest()), keys(checkpoints.newest()));

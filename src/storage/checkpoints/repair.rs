@@ -1,7 +1,7 @@
-//! What a member must remember over restarts while it replaces a damaged checkpoint.
+//! Marker files that track the repair of a corrupt checkpoint across restarts.
 //!
 //! ```text
-//! repaired     exists from the replacement until the alarm about the damage is ended
+//! repaired     exists from the replacement until the CORRUPT alarm is cleared
 //! unreadable   a page that the disk could not read: file and offset, as `mapped` writes them
 //! ```
 
@@ -15,36 +15,37 @@ const REPAIRED: &str = "repaired";
 const UNREADABLE: &str = "unreadable";
 
 impl Checkpoints {
-    /// Notes that the newest checkpoint has replaced a damaged one. If that fails, an operator has to end the alarm.
+    /// Records that the latest checkpoint replaced a corrupt one. If this fails, an operator has to
+    /// clear the alarm.
     pub(crate) fn note_repair(&self) {
         let noted = File::create(self.path.join(REPAIRED))
             .and_then(|_| remove(&self.unreadable()))
             .and_then(|()| sync_directory(&self.path));
         if let Err(error) = noted {
-            tracing::warn!(%error, "cannot note that the checkpoint was replaced; end the alarm CORRUPT by hand");
+            tracing::warn!(%error, "cannot record that the checkpoint was replaced; disarm the CORRUPT alarm manually");
         }
     }
 
-    /// Whether [`Checkpoints::note_repair`] was called, and [`Checkpoints::forget_repair`] was not.
+    /// Returns whether the repair marker exists.
     pub(crate) fn is_repaired(&self) -> bool {
         self.path.join(REPAIRED).exists()
     }
 
-    /// The alarm about the damage is ended.
+    /// Removes the repair marker, once the alarm has been cleared.
     pub(crate) fn forget_repair(&self) {
         let removed = remove(&self.path.join(REPAIRED)).and_then(|()| sync_directory(&self.path));
         if let Err(error) = removed {
-            tracing::warn!(%error, "cannot remove the note about a replaced checkpoint");
+            tracing::warn!(%error, "cannot remove the checkpoint repair marker");
         }
     }
 
-    /// The file in which `mapped` notes a page that the disk cannot read.
+    /// The file in which `mapped` records a page that the disk cannot read.
     pub(crate) fn unreadable(&self) -> PathBuf {
         self.path.join(UNREADABLE)
     }
 
-    /// If the last process ended because of such a page, its block counts as damaged from the beginning. To read it
-    /// again would end this process, too, before the checkpoint is replaced.
+    /// If the previous process died on an unreadable page, marks its block as corrupt up front.
+    /// Reading it again would kill this process too, before the checkpoint could be replaced.
     pub(crate) fn avoid_unreadable(&self) {
         let Ok(text) = fs::read_to_string(self.unreadable()) else { return };
         let Some((offset, path)) = text.split_once(' ') else { return };
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_that_the_disk_could_not_read_counts_as_damaged_until_the_repair() {
+    fn an_unreadable_page_is_treated_as_corrupt_until_repaired() {
         let (disk, checkpoints) = Disk::with(3000);
         let block = checkpoints.newest().expect("made").manifest.blocks[1].clone();
         let path = block_file(&checkpoints.path, block.file);
@@ -80,7 +81,7 @@ mod tests {
         let checkpoints = disk.open();
         checkpoints.avoid_unreadable();
         let base = &checkpoints.newest().expect("still there").base;
-        let fault = base.fault().expect("the block was not read, but is damaged");
+        let fault = base.fault().expect("the block was not read, but is marked corrupt");
         assert_eq!((fault.file, fault.offset, base.bad_reads()), (block.file, block.offset, 1));
 
         checkpoints.note_repair();

@@ -1,8 +1,8 @@
 //! Frees disk space in small steps.
 //!
-//! Freeing a gigabyte at once blocks every durable write of the machine: with ext4 mounted with `discard`, the log
-//! had to wait 0.4 to 0.6 s. So files shrink in steps. Each step is synced, and a pause follows in which the log can
-//! write.
+//! Freeing a gigabyte in one call stalls every durable write on the machine: on ext4 mounted with
+//! `discard`, the WAL waited 0.4 to 0.6 s. Files are therefore shrunk in steps, each followed by a
+//! sync and a pause that lets the WAL write.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -11,7 +11,6 @@ use std::path::Path;
 
 use super::Pace;
 
-/// Bytes of one step.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// Removes a file. It must not be mapped.
@@ -28,8 +27,8 @@ pub(super) fn remove(path: &Path, pace: &mut Pace) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-/// Punches holes between the used parts of a file, if the file system supports it. `used` has start and end of each
-/// part, in ascending order.
+/// Punches holes between a file's used ranges, if the file system supports it. `used` lists their
+/// start and end offsets in ascending order.
 pub(super) fn punch(path: &Path, used: &[(u64, u64)], pace: &mut Pace) -> io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let end = file.metadata()?.len();
@@ -39,7 +38,7 @@ pub(super) fn punch(path: &Path, used: &[(u64, u64)], pace: &mut Pace) -> io::Re
             from = start.min(at + STEP_BYTES);
             let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
             let (offset, len) = (at as libc::off_t, (from - at) as libc::off_t);
-            // SAFETY: the call takes no memory.
+            // SAFETY: `fallocate` takes no pointers.
             if unsafe { libc::fallocate(file.as_raw_fd(), mode, offset, len) } != 0 {
                 let error = io::Error::last_os_error();
                 let unable = error.raw_os_error() == Some(libc::EOPNOTSUPP);
@@ -54,7 +53,7 @@ pub(super) fn punch(path: &Path, used: &[(u64, u64)], pace: &mut Pace) -> io::Re
 
 /// The first offset at or after `from` that is not in a hole.
 fn data(file: &File, from: u64) -> io::Result<Option<u64>> {
-    // SAFETY: the call takes no memory.
+    // SAFETY: `lseek` takes no pointers.
     let at = unsafe { libc::lseek(file.as_raw_fd(), from as libc::off_t, libc::SEEK_DATA) };
     match u64::try_from(at) {
         Ok(at) => Ok(Some(at)),
@@ -65,7 +64,7 @@ fn data(file: &File, from: u64) -> io::Result<Option<u64>> {
     }
 }
 
-/// Ends a step: syncs the file and pauses.
+/// Finishes a step: syncs the file and pauses.
 fn step(file: &File, pace: &mut Pace) -> io::Result<()> {
     file.sync_all()?;
     pace.pause(0);

@@ -1,4 +1,5 @@
-//! Checkpoint directories that a start may find, and the files that building a checkpoint leaves.
+//! Tests of opening checkpoint directories in various states, and of the files that a build leaves
+//! behind.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,10 +14,10 @@ use crate::storage::files::FILE_MODE;
 mod steps;
 
 const LANES: u16 = 2;
-/// Four keys have about a kilobyte, and a thousand keys fill a block.
+/// Four keys take about a kilobyte, and a thousand fill a block.
 const VALUE_BYTES: usize = 256;
 
-/// A data directory next to the test program, because `/tmp` may be in memory.
+/// A data directory next to the test binary, because `/tmp` may be a tmpfs.
 pub(super) struct Disk {
     directory: tempfile::TempDir,
     identity: Identity,
@@ -24,8 +25,8 @@ pub(super) struct Disk {
 
 impl Disk {
     fn new() -> Disk {
-        let program = std::env::current_exe().expect("a program");
-        let beside = program.parent().expect("it is in a directory");
+        let binary = std::env::current_exe().expect("the test binary");
+        let beside = binary.parent().expect("it is in a directory");
         Disk {
             directory: tempfile::tempdir_in(beside).expect("a temporary directory"),
             identity: Identity {
@@ -70,7 +71,6 @@ impl Disk {
         names
     }
 
-    /// Changes a file.
     fn change(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = fs::read(self.file(name)).expect("readable");
         change(&mut bytes);
@@ -86,15 +86,15 @@ impl Disk {
         });
     }
 
-    /// Exit code and message of an open that fails.
+    /// Returns the exit code and message of a failing open.
     fn refusal(&self) -> (u8, String) {
         match self.try_open() {
             Err(failure) => (failure.code(), failure.to_string()),
-            Ok(_) => panic!("it opens"),
+            Ok(_) => panic!("expected the open to fail"),
         }
     }
 
-    fn assert_refused(&self, code: u8, parts: &[&str]) {
+    fn assert_open_fails(&self, code: u8, parts: &[&str]) {
         let (found, message) = self.refusal();
         assert_eq!(found, code, "{message}");
         for part in parts {
@@ -110,7 +110,7 @@ fn key(number: usize) -> String {
     format!("key-{number:08}")
 }
 
-/// The input of a checkpoint, if these keys were written since the newest one.
+/// The input for a checkpoint in which these keys were written since the latest one.
 fn changes(
     checkpoints: &Checkpoints,
     keys: impl IntoIterator<Item = usize>,
@@ -135,7 +135,8 @@ fn changes(
     }
 }
 
-/// Makes the next checkpoint as the background thread does. These keys have this value and no history.
+/// Builds the next checkpoint as the background thread would, setting these keys to `value` with no
+/// history.
 fn write(
     checkpoints: &mut Checkpoints,
     keys: impl IntoIterator<Item = usize>,
@@ -158,7 +159,7 @@ fn newest(checkpoints: &Checkpoints) -> &Found {
 }
 
 #[test]
-fn what_was_built_is_found_again() {
+fn a_built_checkpoint_can_be_reopened() {
     let disk = Disk::new();
     let mut checkpoints = disk.open();
     assert!(checkpoints.newest().is_none());
@@ -173,7 +174,7 @@ fn what_was_built_is_found_again() {
 
     let again = disk.open();
     assert_eq!(newest(&again).manifest, built.manifest);
-    let checkpoint = again.state().expect("sense");
+    let checkpoint = again.state().expect("valid");
     assert_eq!((checkpoint.at, checkpoint.lanes), (Revision(5_001), built.manifest.cuts.clone()));
     assert_eq!(newest(&again).base.touch(&KeyRange::all()), Ok(()));
     assert_eq!((value(newest(&again), 0), value(newest(&again), 4_999)), (Some(1), Some(1)));
@@ -181,35 +182,35 @@ fn what_was_built_is_found_again() {
 }
 
 #[test]
-fn nothing_is_a_checkpoint_too() {
+fn an_empty_store_can_be_checkpointed() {
     let (disk, checkpoints) = Disk::with(0);
     assert_eq!(newest(&checkpoints).base.keys(), 0);
-    assert_eq!(disk.names(), [MANIFEST_1], "a file without a block does not stay");
+    assert_eq!(disk.names(), [MANIFEST_1], "an empty block file is removed");
     assert_eq!(newest(&disk.open()).manifest, newest(&checkpoints).manifest);
 }
 
 #[test]
-fn a_damaged_manifest_is_never_passed_over() {
+fn a_corrupt_manifest_is_never_skipped() {
     let (disk, _) = Disk::with(2_000);
     let whole = fs::read(disk.file(MANIFEST_1)).expect("readable");
     for len in (0..whole.len()).step_by(7) {
         disk.change(MANIFEST_1, |bytes| bytes.truncate(len));
-        disk.assert_refused(19, &[MANIFEST_1, "the logs no longer hold what it holds"]);
+        disk.assert_open_fails(19, &[MANIFEST_1, "the logs no longer hold what it holds"]);
         fs::write(disk.file(MANIFEST_1), &whole).expect("written");
     }
     for bit in 0..whole.len() * 8 {
         disk.change(MANIFEST_1, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
-        disk.assert_refused(19, &[MANIFEST_1]);
+        disk.assert_open_fails(19, &[MANIFEST_1]);
         fs::write(disk.file(MANIFEST_1), &whole).expect("written");
     }
-    // An older checkpoint cannot be used instead: the logs only reach back to the newest one.
+    // An older checkpoint cannot be used instead: the logs only reach back to the latest one.
     fs::write(disk.file("000000000002.manifest"), &whole[..100]).expect("written");
-    disk.assert_refused(19, &["000000000002.manifest"]);
+    disk.assert_open_fails(19, &["000000000002.manifest"]);
     assert_eq!(disk.names(), [BLOCKS_1, MANIFEST_1, "000000000002.manifest"], "nothing is removed");
 }
 
 #[test]
-fn a_manifest_that_is_not_this_members_is_refused() {
+fn a_foreign_or_newer_manifest_is_rejected() {
     let (disk, _) = Disk::with(100);
     let whole = fs::read(disk.file(MANIFEST_1)).expect("readable");
     let back = || fs::write(disk.file(MANIFEST_1), &whole).expect("written");
@@ -219,16 +220,16 @@ fn a_manifest_that_is_not_this_members_is_refused() {
         let crc = crc32c::crc32c(&bytes[12..]);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
     });
-    disk.assert_refused(16, &[MANIFEST_1, "has format 9", "reads up to 1"]);
+    disk.assert_open_fails(16, &[MANIFEST_1, "has format 9", "reads up to 1"]);
     back();
     disk.rewrite(|manifest| manifest.cluster = 0xabc);
-    disk.assert_refused(15, &["member 0000000000000009 of cluster 0000000000000abc"]);
+    disk.assert_open_fails(15, &["member 0000000000000009 of cluster 0000000000000abc"]);
     back();
     disk.rewrite(|manifest| manifest.member = 0xdef);
-    disk.assert_refused(15, &["member 0000000000000def"]);
+    disk.assert_open_fails(15, &["member 0000000000000def"]);
     back();
     disk.rewrite(|manifest| manifest.cuts.truncate(1));
-    disk.assert_refused(19, &[MANIFEST_1, "it is of 1 lanes"]);
+    disk.assert_open_fails(19, &[MANIFEST_1, "it has 1 lanes"]);
     back();
     for (tag, code) in [(0xff, 16), (0, 19)] {
         disk.rewrite(|manifest| manifest.control = vec![tag; 9]);
@@ -240,21 +241,21 @@ fn a_manifest_that_is_not_this_members_is_refused() {
 }
 
 #[test]
-fn a_file_of_blocks_that_is_missing_or_cut_is_told_at_once() {
+fn a_missing_or_truncated_block_file_fails_on_open() {
     let (disk, _) = Disk::with(5_000);
     let whole = fs::read(disk.file(BLOCKS_1)).expect("readable");
     disk.change(BLOCKS_1, |bytes| bytes.truncate(bytes.len() / 2));
-    disk.assert_refused(19, &[MANIFEST_1, "of file 1: it ends behind the end of the file"]);
+    disk.assert_open_fails(19, &[MANIFEST_1, "of file 1: it ends behind the end of the file"]);
     fs::write(disk.file(BLOCKS_1), []).expect("written");
-    disk.assert_refused(19, &[MANIFEST_1]);
+    disk.assert_open_fails(19, &[MANIFEST_1]);
     fs::remove_file(disk.file(BLOCKS_1)).expect("removed");
-    disk.assert_refused(19, &[MANIFEST_1, "No such file"]);
+    disk.assert_open_fails(19, &[MANIFEST_1, "No such file"]);
     fs::write(disk.file(BLOCKS_1), whole).expect("written");
     assert_eq!(newest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
-fn a_damaged_block_is_told_when_it_is_touched_and_can_not_be_built_upon() {
+fn a_corrupt_block_fails_reads_and_builds_that_need_it() {
     let (disk, _) = Disk::with(5_000);
     disk.change(BLOCKS_1, |bytes| bytes[1_000] ^= 1);
     let mut checkpoints = disk.open();
@@ -264,14 +265,14 @@ fn a_damaged_block_is_told_when_it_is_touched_and_can_not_be_built_upon() {
     assert_eq!((corrupt.file, corrupt.block, corrupt.offset), (1, 0, 0));
     let error = write(&mut checkpoints, [0], 2).expect_err("it has to be read");
     assert!(matches!(&error, BuildError::Corrupt(found) if *found == corrupt), "{error}");
-    // Blocks without changes are not read.
+    // Unchanged blocks are not read.
     let found = write(&mut checkpoints, [4_999], 2).expect("other blocks");
     assert_eq!(value(&found, 4_999), Some(2));
     assert_eq!(found.base.newest(key(0).as_bytes()).expect_err("still").offset, 0);
 }
 
 #[test]
-fn what_an_interrupted_process_left_is_removed_at_a_start() {
+fn leftovers_of_an_interrupted_build_are_removed_at_startup() {
     let (disk, checkpoints) = Disk::with(100);
     let before = newest(&checkpoints).manifest.clone();
     drop(checkpoints);
@@ -287,13 +288,13 @@ fn what_an_interrupted_process_left_is_removed_at_a_start() {
     assert_eq!(newest(&again).manifest, before);
     again.tidy_up();
     assert_eq!(disk.names(), [BLOCKS_1, MANIFEST_1, "notes.txt"]);
-    // The number of the incomplete checkpoint is not used again.
+    // The incomplete checkpoint's number is not reused.
     write(&mut again, [5], 2).expect("a checkpoint");
     assert_eq!(newest(&disk.open()).manifest.number, 3);
 }
 
 #[test]
-fn blocks_that_did_not_change_are_named_and_not_copied() {
+fn unchanged_blocks_are_referenced_instead_of_copied() {
     let (disk, mut checkpoints) = Disk::with(10_000);
     let first = newest(&checkpoints).manifest.clone();
     let found = write(&mut checkpoints, [5_000], 2).expect("a checkpoint");
@@ -315,18 +316,18 @@ fn blocks_that_did_not_change_are_named_and_not_copied() {
     let mut checkpoints = again;
     let reader = Arc::clone(&newest(&checkpoints).base);
     write(&mut checkpoints, 0..10_000, 3).expect("a checkpoint");
-    assert_eq!(reader.touch(&KeyRange::all()), Ok(()), "what somebody reads is not cut away");
+    assert_eq!(reader.touch(&KeyRange::all()), Ok(()), "a file in use is not truncated");
     drop(reader);
     checkpoints.tidy_up();
     assert_eq!(disk.names(), ["000000000003.blocks", "000000000003.manifest"]);
 }
 
 #[test]
-fn a_block_that_was_checked_is_not_checked_again_after_the_next_checkpoint() {
+fn a_verified_block_stays_verified_in_the_next_checkpoint() {
     let (disk, mut checkpoints) = Disk::with(3_000);
     let before = newest(&checkpoints).clone();
     assert_eq!(before.base.touch(&KeyRange::all()), Ok(()));
-    // Only damage shows whether a block is checked. This byte is in a value.
+    // Only corruption reveals whether a block is checked. This byte is inside a value.
     let last = before.manifest.blocks.last().expect("some").offset as usize;
     disk.change(BLOCKS_1, |bytes| bytes[last + 100] ^= 1);
     let found = write(&mut checkpoints, [0], 2).expect("the last block is reused");
@@ -335,8 +336,8 @@ fn a_block_that_was_checked_is_not_checked_again_after_the_next_checkpoint() {
     disk.open().newest().expect("made").base.touch(&KeyRange::all()).expect_err("a flipped bit");
 }
 
-/// Two attempts fail, because a directory has the name of the file of this `kind`. A start must still find the old
-/// checkpoint, and the next attempt must succeed.
+/// Makes two builds fail by placing a directory where the file of this `kind` belongs. Startup must
+/// still find the old checkpoint, and the next build must succeed.
 fn assert_survives(kind: &str) {
     let (disk, mut checkpoints) = Disk::with(3_000);
     let before = newest(&checkpoints).manifest.clone();
@@ -361,13 +362,13 @@ fn assert_survives(kind: &str) {
 }
 
 #[test]
-fn an_attempt_that_fails_leaves_the_old_checkpoint() {
+fn a_failed_build_keeps_the_old_checkpoint() {
     assert_survives("blocks");
     assert_survives("manifest.new");
 }
 
 #[test]
-fn a_checkpoint_counts_though_what_is_left_over_can_not_be_removed() {
+fn builds_succeed_even_if_leftovers_cannot_be_removed() {
     let (disk, mut checkpoints) = Disk::with(3_000);
     let stays = disk.file("000000000000.manifest.new");
     fs::create_dir(&stays).expect("a directory where a file should be");
@@ -379,20 +380,20 @@ fn a_checkpoint_counts_though_what_is_left_over_can_not_be_removed() {
     assert_eq!(newest(&disk.open()).manifest, found.manifest);
 }
 
-/// Disk space of a file.
+/// Allocated disk space of a file.
 fn taken(disk: &Disk, name: &str) -> u64 {
     fs::metadata(disk.file(name)).expect("a file").blocks() * 512
 }
 
 #[test]
-fn dead_blocks_become_holes_when_nobody_can_read_them() {
+fn dead_blocks_become_holes_once_no_reader_uses_them() {
     let (disk, mut checkpoints) = Disk::with(20_000);
     let len = fs::metadata(disk.file(BLOCKS_1)).expect("a file").len();
     let whole = taken(&disk, BLOCKS_1);
     assert!(whole >= len / 2, "{whole} of {len}");
     let reader = Arc::clone(&newest(&checkpoints).base);
     write(&mut checkpoints, 0..10_000, 2).expect("a checkpoint");
-    assert_eq!(taken(&disk, BLOCKS_1), whole, "somebody still reads the older image");
+    assert_eq!(taken(&disk, BLOCKS_1), whole, "the older image is still in use");
     assert_eq!(reader.touch(&KeyRange::all()), Ok(()));
 
     drop(reader);
@@ -408,7 +409,7 @@ fn dead_blocks_become_holes_when_nobody_can_read_them() {
 }
 
 #[test]
-fn a_start_makes_the_holes_that_a_reader_prevented() {
+fn startup_punches_the_holes_that_a_reader_prevented() {
     let (disk, mut checkpoints) = Disk::with(20_000);
     let whole = taken(&disk, BLOCKS_1);
     let reader = Arc::clone(&newest(&checkpoints).base);
@@ -419,7 +420,7 @@ fn a_start_makes_the_holes_that_a_reader_prevented() {
 }
 
 #[test]
-fn files_do_not_become_many() {
+fn the_number_of_block_files_is_bounded() {
     let (disk, mut checkpoints) = Disk::with(60_000);
     // Each checkpoint writes one or two blocks that no later one changes.
     for round in 0..FILES_MAX + 8 {
@@ -428,7 +429,7 @@ fn files_do_not_become_many() {
         assert!(files <= FILES_MAX + 1, "{files} files after {round} changes");
     }
     let files = disk.names().len() - 1;
-    assert!(files > FILES_MAX / 2, "{files} files: the limit was never near");
+    assert!(files > FILES_MAX / 2, "{files} files: the test never approached the limit");
     drop(checkpoints);
     let again = disk.open();
     assert_eq!(newest(&again).base.touch(&KeyRange::all()), Ok(()));
@@ -439,7 +440,7 @@ fn files_do_not_become_many() {
 }
 
 #[test]
-fn a_damaged_block_is_not_gathered() {
+fn merging_files_detects_a_corrupt_block() {
     let (disk, mut checkpoints) = Disk::with(60_000);
     for round in 0..FILES_MAX {
         write(&mut checkpoints, [round * 1_400], 2).expect("a checkpoint");
@@ -458,7 +459,7 @@ fn a_damaged_block_is_not_gathered() {
 }
 
 #[test]
-fn reading_the_disk_through_finds_what_rotted() {
+fn scrubbing_detects_bit_rot() {
     let (disk, checkpoints) = Disk::with(3_000);
     let blocks = newest(&checkpoints).manifest.blocks.clone();
     for number in 0..blocks.len() {
@@ -478,7 +479,7 @@ fn reading_the_disk_through_finds_what_rotted() {
     assert_eq!(newest(&checkpoints).base.bad_reads(), 1);
 
     fs::remove_file(disk.file(BLOCKS_1)).expect("it was there");
-    checkpoints.scrub(0).expect_err("the next start would not find it");
+    checkpoints.scrub(0).expect_err("the file is missing");
     assert_eq!(newest(&checkpoints).base.bad_reads(), 2);
     for (code, expected) in [(libc::EIO, true), (libc::ENODATA, true), (libc::EMFILE, false)] {
         assert_eq!(is_damage(&io::Error::from_raw_os_error(code)), expected, "{code}");
@@ -486,7 +487,7 @@ fn reading_the_disk_through_finds_what_rotted() {
 }
 
 #[test]
-fn what_reads_back_differently_is_refused() {
+fn a_read_back_mismatch_is_an_error() {
     let (disk, checkpoints) = Disk::with(3_000);
     let Found { manifest, base } = newest(&checkpoints);
     checkpoints.read_back(manifest.number, base).expect("as it was written");

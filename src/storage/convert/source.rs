@@ -1,9 +1,12 @@
-//! Locks a data directory of etcd, and proves that its database has all data of the cluster. That is so in two cases:
+//! Locks an etcd data directory, and verifies that its database holds all of the cluster's data.
+//! That is true in two cases:
 //!
-//! - `etcdutl snapshot restore` made it, and etcd has not served from it: the WAL has only the initial members.
-//! - The cluster has no other member, and the database has applied every entry of the WAL. A clean stop leaves it so.
+//! - It was created by `etcdutl snapshot restore` and etcd has not served from it, so the WAL
+//!   contains only the initial members.
+//! - The cluster has a single member, and the database has applied every WAL entry, as after a
+//!   clean shutdown.
 //!
-//! It changes nothing.
+//! This module never modifies the directory.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -22,7 +25,7 @@ use crate::redo::Configuration;
 use crate::storage::checkpoints;
 use crate::storage::data_dir::{DB, IDENTITY};
 
-/// A data directory on which etcd does not run, and cannot start while this lives.
+/// A locked etcd data directory. etcd cannot start on it while this value lives.
 pub(super) struct Source {
     db: Mmap,
     segments: Vec<wal::Segment>,
@@ -30,8 +33,8 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// # Errors
-    /// [`Failure::Locked`], [`Failure::Etcd`], [`Failure::Directory`].
+    /// Fails with [`Failure::Locked`] if etcd is running, and with [`Failure::Etcd`] if the
+    /// directory cannot be converted.
     pub(super) fn lock(config: &Config) -> Result<Source, Failure> {
         let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
         let path = member.join(DB);
@@ -42,7 +45,8 @@ impl Source {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(locked()),
             lock => lock.map_err(failed(&path))?,
         };
-        // A running etcd releases that lock for a moment when it replaces its database, but never those of its WAL.
+        // A running etcd briefly releases that lock when it replaces its database, but never its
+        // WAL locks.
         let segments = wal::segments(wal_dir).map_err(failed(wal_dir))?;
         for segment in &segments {
             if segment.is_locked().map_err(failed(wal_dir))? {
@@ -74,11 +78,9 @@ impl Source {
         &self.db
     }
 
-    /// The cluster that continues with `snapshot`, which was read from [`Source::db`]. All IDs are etcd's, except that
-    /// of a restored cluster with several members.
-    ///
-    /// # Errors
-    /// [`Failure::Etcd`] if the database may lack data.
+    /// Returns the membership of the converted cluster. `snapshot` must have been read from
+    /// [`Source::db`]. All IDs are etcd's, except the cluster ID of a restored multi-member
+    /// cluster. Fails with [`Failure::Etcd`] if the database may be missing data.
     pub(super) fn members(
         &self,
         snapshot: &Snapshot<'_>,
@@ -110,7 +112,8 @@ impl Source {
     }
 }
 
-/// The flags with the current voters in `--initial-cluster`, which lists only the earlier members if the cluster has grown.
+/// Returns `config` with the current voters as `--initial-cluster`. The flag itself is stale if the
+/// cluster has grown.
 fn with_voters(config: &Config, members: &[pb::Member]) -> Config {
     let voters = members.iter().filter(|member| !member.is_learner && !member.name.is_empty());
     let pairs = voters.flat_map(|it| it.peer_ur_ls.iter().map(|url| format!("{}={url}", it.name)));
@@ -119,7 +122,7 @@ fn with_voters(config: &Config, members: &[pb::Member]) -> Config {
     Config { initial_cluster, ..config.clone() }
 }
 
-/// Checks that a database with the consistent index `applied` has everything in the WAL.
+/// Checks that a database with consistent index `applied` contains everything in the WAL.
 fn check_applied(log: &wal::Log, applied: u64) -> Result<(), String> {
     if let Some(index) = log.first_unapplied {
         Err(format!(
@@ -133,8 +136,9 @@ fn check_applied(log: &wal::Log, applied: u64) -> Result<(), String> {
     }
 }
 
-/// etcdutl derives the cluster ID from its flags alone. Members that it restored from different snapshots, or with different
-/// options, would form one cluster and diverge. So the ID also covers the state.
+/// etcdutl derives the cluster ID from its flags alone. Members that it restored from different
+/// snapshots, or with different options, would form one cluster and diverge. So the ID also covers
+/// the state.
 fn restored_cluster_id(of_etcd: u64, snapshot: &Snapshot<'_>) -> Result<u64, etcd::Error> {
     let mut hash = Sha256::new_with_prefix(of_etcd.to_be_bytes());
     hash.update(snapshot.backup.revision.0.to_be_bytes());

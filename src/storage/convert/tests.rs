@@ -1,4 +1,4 @@
-//! Data directories that real releases of etcd have left; see `fixtures/make`.
+//! Conversion tests on data directories written by real etcd releases; see `fixtures/make`.
 
 use std::collections::BTreeMap;
 use std::os::fd::AsRawFd as _;
@@ -17,7 +17,7 @@ const VERSIONS: [&str; 2] = ["3.4", "3.7"];
 const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 const CHILD: &str = "CORED_TEST_CONVERT";
 
-/// A data directory, and beside it perhaps the WAL. Their names need quotes in a shell.
+/// A data directory, optionally with a separate WAL directory. Both names need shell quoting.
 struct Fixture {
     top: tempfile::TempDir,
     config: Config,
@@ -35,8 +35,8 @@ impl Fixture {
     fn new(name: &str, version: &str) -> Fixture {
         let top = tempfile::tempdir().expect("a temporary directory");
         let config = config(top.path());
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/convert/fixtures");
-        let file = File::open(format!("{folder}/{name}-{version}.tar.gz")).expect("a fixture");
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/convert/fixtures");
+        let file = File::open(format!("{directory}/{name}-{version}.tar.gz")).expect("a fixture");
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
         archive.unpack(&config.data_dir).expect("unpacked");
         Fixture { top, config }
@@ -55,7 +55,7 @@ impl Fixture {
         self.config.wal_dir.join(SEGMENT)
     }
 
-    /// All files with the checksums of their content.
+    /// Maps every file to its checksum.
     fn files(&self) -> BTreeMap<PathBuf, u32> {
         let (mut found, mut paths) = (BTreeMap::new(), vec![self.top.path().to_owned()]);
         while let Some(path) = paths.pop() {
@@ -71,7 +71,7 @@ impl Fixture {
     }
 
     fn assert_converted(&self) {
-        let verified = verify(&self.config.data_dir, Some(&self.config.wal_dir)).expect("sound");
+        let verified = verify(&self.config.data_dir, Some(&self.config.wal_dir)).expect("valid");
         assert_eq!((verified.checkpoint, verified.keys), (Some(Revision(4)), 2));
         assert_eq!(fs::read_to_string(self.db()).expect("a file"), DB_PLACEHOLDER);
         assert!(!self.segment().exists() && !self.config.member_dir().join(STAGING).exists());
@@ -109,7 +109,7 @@ fn a_stopped_single_member_keeps_its_data_and_its_ids() {
 }
 
 #[test]
-fn a_restored_member_has_the_membership_of_its_restore_whatever_its_flags_are() {
+fn a_restored_member_keeps_its_membership_regardless_of_flags() {
     for version in VERSIONS {
         let fixture = Fixture::new("restored", version);
         convert(&fixture.config).expect(version);
@@ -125,7 +125,7 @@ fn a_restored_member_has_the_membership_of_its_restore_whatever_its_flags_are() 
 }
 
 #[test]
-fn the_way_back_works_after_a_second_conversion() {
+fn rollback_works_after_a_second_conversion() {
     let fixture = Fixture::new("stopped", "3.7");
     let original = fixture.files();
     for _ in 0..2 {
@@ -165,18 +165,18 @@ fn an_incomplete_or_mixed_directory_is_left_alone() {
 }
 
 #[test]
-fn no_corrupt_wal_hides_an_entry() {
+fn wal_corruption_never_hides_an_unapplied_entry() {
     let fixture = Fixture::new("behind", "3.7");
-    let sound = fs::read(fixture.segment()).expect("readable");
-    let len = sound.iter().rposition(|byte| *byte != 0).expect("records") + 9;
+    let intact = fs::read(fixture.segment()).expect("readable");
+    let len = intact.iter().rposition(|byte| *byte != 0).expect("records") + 9;
     let segments = wal::segments(&fixture.config.wal_dir).expect("readable");
     let read = |bytes: &[u8]| {
         fs::write(fixture.segment(), bytes).expect("written");
         wal::read(&segments, 5).ok().map(|log| log.first_unapplied)
     };
-    assert!(matches!(read(&sound[..len]), Some(Some(_))));
+    assert!(matches!(read(&intact[..len]), Some(Some(_))));
     for at in 0..len {
-        let (mut flipped, mut zeroed) = (sound[..len].to_vec(), sound[..len].to_vec());
+        let (mut flipped, mut zeroed) = (intact[..len].to_vec(), intact[..len].to_vec());
         flipped[at] ^= 0x10;
         zeroed[at..(at + 8).min(len)].fill(0);
         assert!(read(&flipped) != Some(None) && read(&zeroed) != Some(None), "byte {at}");
@@ -201,13 +201,13 @@ fn nothing_is_converted_while_etcd_holds_one_of_its_locks() {
 
 #[test]
 fn child_that_is_killed_at_a_step() {
-    let Ok(told) = std::env::var(CHILD) else { return };
-    let (step, top) = told.split_once(' ').expect("a step and a directory");
+    let Ok(argument) = std::env::var(CHILD) else { return };
+    let (step, top) = argument.split_once(' ').expect("a step and a directory");
     steps::plan(Some((step.parse().expect("a number"), Happens::Killed)));
     convert(&config(Path::new(top))).expect("converted");
 }
 
-/// Runs a conversion that fails at a step. Returns whether there is such a step.
+/// Runs a conversion with a fault injected at `step`. Returns whether that step was reached.
 fn interrupt(fixture: &Fixture, step: u64, happens: Happens) -> bool {
     if happens == Happens::Full {
         steps::plan(Some((step, happens)));
@@ -215,7 +215,7 @@ fn interrupt(fixture: &Fixture, step: u64, happens: Happens) -> bool {
         steps::plan(None);
         return result.is_err();
     }
-    let mut child = Command::new(std::env::current_exe().expect("a program"));
+    let mut child = Command::new(std::env::current_exe().expect("the test binary"));
     child.args(["--exact", "storage::convert::tests::child_that_is_killed_at_a_step"]);
     let output = child.env(CHILD, format!("{step} {}", fixture.top.path().display())).output();
     let output = output.expect("it runs");

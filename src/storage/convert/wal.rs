@@ -1,5 +1,5 @@
-//! Reads the end of a WAL of etcd 3.4 to 3.7, to compare it with the database. It does not apply entries. The format is
-//! that of etcd's `server/storage/wal`:
+//! Reads the tail of an etcd 3.4 to 3.7 WAL, to compare it with the database. Entries are not
+//! applied. The format is that of etcd's `server/storage/wal`:
 //!
 //! ```text
 //! file      SEQUENCE-INDEX.wal, each 16 hexadecimal digits; INDEX is that of the first entry
@@ -20,28 +20,28 @@ use prost::Message;
 
 use crate::backup::etcd::parse_member;
 
-/// A file of the WAL.
+/// A WAL segment file.
 pub(super) struct Segment {
     path: PathBuf,
     sequence: u64,
     first_index: u64,
 }
 
-/// What the WAL tells about the member.
+/// A summary of the WAL.
 #[derive(Default)]
 pub(super) struct Log {
     pub member: u64,
     pub cluster: u64,
     /// Index of the last entry or Raft snapshot.
     pub last_index: u64,
-    /// The first index above the database's that may change data or members.
+    /// The first entry after the database's consistent index that may change data or membership.
     pub first_unapplied: Option<u64>,
     snapshot_index: u64,
-    /// The members that entries 1, 2 … of term 1 add.
+    /// The members added by the leading entries of term 1.
     initial_members: Vec<pb::Member>,
 }
 
-/// The files of etcd's WAL in a directory, oldest first.
+/// Lists the etcd WAL segments in a directory, oldest first.
 pub(super) fn segments(directory: &Path) -> io::Result<Vec<Segment>> {
     let segment = |name: String| {
         let (sequence, first_index) = parse_name(&name)?;
@@ -50,7 +50,8 @@ pub(super) fn segments(directory: &Path) -> io::Result<Vec<Segment>> {
     Ok(super::names(directory)?.into_iter().filter_map(segment).collect())
 }
 
-/// Whether etcd creates a file with this name in its WAL directory: a segment, its copy from a repair, or the next one.
+/// Returns whether this is a name that etcd uses in its WAL directory: a segment, a repair backup,
+/// or a preallocated segment.
 pub(super) fn is_etcd_file(name: &str) -> bool {
     parse_name(name.trim_end_matches(".broken")).is_some() || matches!(name, "0.tmp" | "1.tmp")
 }
@@ -76,10 +77,9 @@ impl Segment {
     }
 }
 
-/// Reads all segments that can have entries above index `applied`; usually only the last one. Needs memory for one segment.
-///
-/// # Errors
-/// [`io::ErrorKind::InvalidData`] if a segment is missing or corrupt, or if the last record is torn.
+/// Reads all segments that may contain entries after index `applied`, usually just the last one.
+/// Holds one segment in memory. Fails with [`io::ErrorKind::InvalidData`] if a segment is missing
+/// or corrupt, or the last record is torn.
 pub(super) fn read(segments: &[Segment], applied: u64) -> io::Result<Log> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     let first = segments.iter().rposition(|it| it.first_index.saturating_sub(1) <= applied);
@@ -112,7 +112,7 @@ fn is_zeros(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
 }
 
-/// `crc` is the checksum so far. Each segment begins with a record that has only that.
+/// `crc` is the running checksum. Each segment starts with a record that carries only that.
 fn next_record(rest: &mut Bytes, crc: &mut Option<u32>) -> Option<Record> {
     let frame = rest.try_get_u64_le().ok()?;
     let (len, padding) = (((frame << 8) >> 8) as usize, ((frame >> 56) & 7) as usize);
@@ -127,7 +127,8 @@ fn next_record(rest: &mut Bytes, crc: &mut Option<u32>) -> Option<Record> {
 }
 
 impl Log {
-    /// The members, if the WAL is as `etcdutl snapshot restore` writes it: an entry for each member, and a snapshot of these.
+    /// Returns the members if the WAL looks as `etcdutl snapshot restore` writes it: one entry per
+    /// member, followed by a snapshot.
     pub(super) fn restored_members(&self) -> Option<&[pb::Member]> {
         let count = self.initial_members.len() as u64;
         let has_own = self.initial_members.iter().any(|member| member.id == self.member);
@@ -135,7 +136,7 @@ impl Log {
             .then_some(self.initial_members.as_slice())
     }
 
-    /// `None` if the record is invalid.
+    /// Returns `None` if the record is invalid.
     fn add(&mut self, record: Record, applied: u64) -> Option<()> {
         match record.kind {
             METADATA => {
@@ -160,7 +161,7 @@ impl Log {
         // An entry overwrites those with the same or a higher index.
         self.last_index = entry.index;
         self.first_unapplied.take_if(|first| *first >= entry.index);
-        // etcd 3.4 saves its consistent index only with writes, so some entries without data may be above it.
+        // etcd 3.4 only saves its consistent index on writes, so some no-op entries may follow it.
         let has_no_effect = if entry.kind == NORMAL {
             let is_internal = |it: V2Request| {
                 it.method == "QGET" || it.method == "PUT" && it.path.starts_with("/0/")
@@ -188,7 +189,7 @@ const STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
-/// The kind of an [`Entry`] with a request. The others have a [`ConfChange`].
+/// The [`Entry`] kind for a request. All other kinds hold a [`ConfChange`].
 const NORMAL: i32 = 0;
 
 /// The kind of a [`ConfChange`] that adds a voter.
@@ -245,8 +246,8 @@ struct ConfChange {
     context: Bytes,
 }
 
-/// `etcdserverpb.Request` of the v2 API. etcd 3.4 logs a `QGET` for `/health`, and a `PUT` below `/0/` for its client URLs
-/// and its version.
+/// `etcdserverpb.Request` of the v2 API. etcd 3.4 logs a `QGET` for `/health`, and a `PUT` below
+/// `/0/` for its client URLs and its version.
 #[derive(Message)]
 struct V2Request {
     #[prost(string, tag = "2")]

@@ -1,4 +1,4 @@
-//! Data directories that a start may find.
+//! Tests of opening data directories in various states.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -31,21 +31,21 @@ fn a_new_directory_is_private_and_keeps_its_identity() {
     data_dir.note_logs(2).expect("written");
     let first = data_dir.identity().clone();
     drop(data_dir);
-    // Neither another name nor other URLs change the identity.
+    // Changing the name or URLs does not change the identity.
     let urls = "--initial-advertise-peer-urls=http://other:1";
     let again = open(&path, &[urls, "--cores", "1"]).expect("ours");
     assert_eq!(again.identity(), &first);
 }
 
 #[test]
-fn a_member_of_a_cluster_knows_the_others_without_its_flags() {
+fn the_membership_persists_without_the_flags() {
     let directory = temporary();
     let cluster = "n=http://h:1,m=http://h:2,the third \"\\=http://h:3,n=http://h:4";
     let urls = "http://h:1,http://h:4";
     let flags = ["--initial-advertise-peer-urls", urls, "--initial-cluster", cluster];
     let data_dir = open(directory.path(), &flags).expect("new");
     assert!(!data_dir.was_created_single());
-    assert_eq!(data_dir.identity().lanes, LANES_OF_CLUSTER, "whatever the cores are");
+    assert_eq!(data_dir.identity().lanes, LANES_OF_CLUSTER, "regardless of the core count");
     let clients = ["--advertise-client-urls=http://c:1"];
     let before =
         data_dir.members(&config(directory.path(), &clients), &Start::default()).expect("a member");
@@ -66,7 +66,7 @@ fn a_member_of_a_cluster_knows_the_others_without_its_flags() {
 }
 
 #[test]
-fn a_member_alone_stays_alone() {
+fn a_single_member_ignores_a_later_initial_cluster() {
     let directory = temporary();
     drop(open(directory.path(), &[]).expect("new"));
     let cluster = "n=http://localhost:2380,m=http://h:2";
@@ -75,7 +75,7 @@ fn a_member_alone_stays_alone() {
 }
 
 #[test]
-fn a_second_process_is_refused_and_told_who_was_first() {
+fn a_second_open_is_rejected_with_the_lock_holders_pid() {
     let directory = temporary();
     let _first = open(directory.path(), &[]).expect("free");
     match open(directory.path(), &[]) {
@@ -84,7 +84,7 @@ fn a_second_process_is_refused_and_told_who_was_first() {
     }
 }
 
-/// The duplicate stands for the descriptor of a child that another thread is spawning.
+/// The duplicated descriptor simulates one inherited by a child that another thread is spawning.
 #[test]
 fn a_lock_is_released_although_a_child_shares_its_descriptor() {
     let directory = temporary();
@@ -95,7 +95,7 @@ fn a_lock_is_released_although_a_child_shares_its_descriptor() {
 }
 
 #[test]
-fn the_number_of_lanes_is_fixed_by_the_first_start() {
+fn the_lane_count_is_fixed_at_first_startup() {
     let directory = temporary();
     drop(open(directory.path(), &["--lanes", "5"]).expect("new"));
     assert_eq!(open(directory.path(), &[]).expect("ours").identity().lanes, 5);
@@ -116,7 +116,7 @@ fn other_files_in_the_data_directory_are_ignored() {
 }
 
 #[test]
-fn data_that_a_start_would_ignore_is_rejected() {
+fn data_that_startup_would_ignore_is_rejected() {
     let directory = temporary();
     let member = directory.path().join(MEMBER_DIR);
     fs::create_dir_all(member.join(checkpoints::DIRECTORY)).expect("made");
@@ -130,7 +130,7 @@ fn data_that_a_start_would_ignore_is_rejected() {
 }
 
 #[test]
-fn an_interrupted_first_start_is_begun_anew() {
+fn an_interrupted_first_startup_starts_over() {
     let directory = temporary();
     let member = directory.path().join(MEMBER_DIR);
     fs::create_dir_all(member.join(SNAP)).expect("made");
@@ -141,7 +141,7 @@ fn an_interrupted_first_start_is_begun_anew() {
 }
 
 #[test]
-fn a_newer_format_is_named() {
+fn a_newer_format_is_reported() {
     let directory = temporary();
     let text = "cored: member\nformat: 9\nunheard: of\n";
     fs::create_dir(directory.path().join(MEMBER_DIR)).expect("made");
@@ -155,7 +155,7 @@ fn a_newer_format_is_named() {
 }
 
 #[test]
-fn no_damaged_identity_is_believed() {
+fn a_corrupt_identity_file_is_never_accepted() {
     let directory = temporary();
     drop(open(directory.path(), &[]).expect("new"));
     let member = directory.path().join(MEMBER_DIR);
@@ -168,7 +168,8 @@ fn no_damaged_identity_is_believed() {
             fs::write(&path, &bad).expect("written");
             match read_identity(&member) {
                 Ok(found) => {
-                    // Only the line of the checksum itself may differ, in the line end after it.
+                    // Only a flip in the final newline, which the checksum does not cover, may go
+                    // unnoticed.
                     let found = found.expect("a file");
                     fs::write(&path, &good).expect("written");
                     assert_eq!(Some(found), read_identity(&member).expect("good"));
@@ -187,7 +188,7 @@ fn no_damaged_identity_is_believed() {
 }
 
 #[test]
-fn a_name_of_any_kind_survives() {
+fn a_name_with_special_characters_round_trips() {
     let directory = temporary();
     let name = "ü\n\"lanes: 9\"";
     let mut config = config(directory.path(), &[]);
@@ -200,11 +201,11 @@ fn a_name_of_any_kind_survives() {
 }
 
 #[test]
-fn what_can_not_be_made_is_named() {
+fn a_creation_error_names_the_path() {
     let directory = temporary();
     let file = directory.path().join("file");
     fs::write(&file, "").expect("written");
-    let failure = open(&file.join("below"), &[]).expect_err("a file is no directory");
+    let failure = open(&file.join("below"), &[]).expect_err("a file is not a directory");
     assert_eq!(failure.code(), 14);
     assert!(failure.to_string().contains("below"), "{failure}");
 }

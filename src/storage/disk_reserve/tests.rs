@@ -1,28 +1,28 @@
-//! Reserves are made and given back, and logs react to that.
+//! Tests of allocating and releasing reserves, and of how logs react.
 
 use cored_wal::disk::memory::MemoryDisk;
 
 use super::*;
 
 impl DiskReserve {
-    /// For tests with disks in memory.
+    /// For tests with in-memory disks.
     pub(crate) fn without_reserve() -> DiskReserve {
         DiskReserve::of(Vec::new(), Path::new("")).0
     }
 }
 
 fn directory() -> tempfile::TempDir {
-    let program = std::env::current_exe().expect("a program");
-    let beside = program.parent().expect("it is in a directory");
+    let binary = std::env::current_exe().expect("the test binary");
+    let beside = binary.parent().expect("it is in a directory");
     tempfile::tempdir_in(beside).expect("a temporary directory")
 }
 
 #[test]
-fn a_reserve_takes_real_room_and_gives_it_back_once() {
+fn a_reserve_allocates_real_blocks_and_is_released_once() {
     let directory = directory();
     let path = directory.path();
     let (reserve, _thread) = DiskReserve::open(path, &path.join("wal"), 2, 1 << 20);
-    assert_eq!(fs::read_dir(path).expect("a directory").count(), 0, "nothing is made yet");
+    assert_eq!(fs::read_dir(path).expect("a directory").count(), 0, "nothing is allocated yet");
     reserve.state.make();
     assert!(!reserve.state.short.load(SeqCst));
     let file = fs::metadata(path.join(RESERVE)).expect("a reserve");
@@ -30,13 +30,13 @@ fn a_reserve_takes_real_room_and_gives_it_back_once() {
     assert!(file.blocks() * 512 >= file.len(), "it has no holes");
     assert!(reserve.give_back() && !path.join(RESERVE).exists());
     assert!(reserve.state.short.load(SeqCst));
-    assert!(!reserve.give_back(), "it is given back once");
+    assert!(!reserve.give_back(), "it is released only once");
     reserve.state.look();
     assert!(!reserve.state.short.load(SeqCst) && path.join(RESERVE).exists(), "there is space");
 }
 
 #[test]
-fn a_reserve_with_holes_is_made_anew() {
+fn a_sparse_reserve_is_recreated() {
     let directory = directory();
     let path = directory.path();
     let sparse = fs::File::create(path.join(RESERVE)).expect("a file");
@@ -49,7 +49,7 @@ fn a_reserve_with_holes_is_made_anew() {
 }
 
 #[test]
-fn a_reserve_follows_segments_and_store_unless_it_was_given_back() {
+fn a_reserve_scales_with_segments_and_store_until_released() {
     let directory = directory();
     let path = directory.path();
     let (reserve, _thread) = DiskReserve::open(path, path, 2, 1 << 20);
@@ -77,7 +77,7 @@ fn a_reserve_follows_segments_and_store_unless_it_was_given_back() {
     assert_eq!(mib(), 0);
 }
 
-/// A log on a disk that has space for one segment only, and has refused the next one.
+/// Returns a log whose disk has room for only one segment and has failed to allocate the next.
 fn refused(reserve_of_log: &mut LogReserve) -> (MemoryDisk, Log<MemoryDisk>) {
     let options = Options { segment_bytes: 1 << 20, ..Options::default() };
     let disk = MemoryDisk::new(1);
@@ -102,7 +102,7 @@ fn fill(log: &mut Log<MemoryDisk>) {
 }
 
 #[test]
-fn a_log_that_is_refused_has_the_reserve_given_back_and_asks_again() {
+fn a_log_on_a_full_disk_releases_the_reserve_and_retries() {
     let (reserve, reserve_thread) = DiskReserve::of(Vec::new(), Path::new(""));
     let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
     let (disk, mut log) = refused(&mut reserve_of_log);
@@ -110,17 +110,13 @@ fn a_log_that_is_refused_has_the_reserve_given_back_and_asks_again() {
     assert!(reserve.state.wanted.load(SeqCst));
     assert_eq!(reserve_of_log.take_change(), None);
     assert!(!reserve.give_back(), "there is none");
-    assert_eq!(
-        reserve_thread.full.try_recv(),
-        Ok(()),
-        "the thread has to look for space from now on"
-    );
+    assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread must start polling for space");
     assert_eq!(reserve_of_log.take_change(), Some(true));
-    assert_eq!(reserve_of_log.take_change(), None, "told once");
+    assert_eq!(reserve_of_log.take_change(), None, "reported only once");
     fill(&mut log);
     disk.set_capacity(None);
     reserve_of_log.turn(&mut log, 0).expect("nothing fails");
-    assert!(log.is_stuck(), "nobody said that there is room");
+    assert!(log.is_stuck(), "free space has not been reported yet");
     reserve.state.look();
     assert_eq!(reserve_of_log.take_change(), Some(false));
     reserve_of_log.turn(&mut log, STUCK_MS - 1).expect("there is space");
@@ -130,7 +126,7 @@ fn a_log_that_is_refused_has_the_reserve_given_back_and_asks_again() {
 }
 
 #[test]
-fn a_log_that_is_stuck_for_long_ends_with_what_the_disk_said() {
+fn a_log_stuck_past_the_timeout_fails_with_the_disk_error() {
     let reserve = DiskReserve::without_reserve();
     let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
     let (_disk, mut log) = refused(&mut reserve_of_log);
@@ -142,13 +138,13 @@ fn a_log_that_is_stuck_for_long_ends_with_what_the_disk_said() {
     reserve_of_log.turn(&mut log, 100_000 + STUCK_MS - 1).expect("it tries again");
     log.complete().expect("nothing fails");
     let error =
-        reserve_of_log.turn(&mut log, 100_000 + STUCK_MS).expect_err("it has waited for long");
+        reserve_of_log.turn(&mut log, 100_000 + STUCK_MS).expect_err("the timeout has expired");
     assert!(error.is_full(), "{error}");
     assert!(log.flush().is_err(), "and it has failed");
 }
 
 #[test]
-fn the_thread_makes_the_reserve_again_whoever_had_it_given_back() {
+fn the_thread_recreates_the_reserve_after_any_release() {
     let directory = directory();
     let (reserve, reserve_thread) = DiskReserve::open(directory.path(), directory.path(), 1, 0);
     let (rung, rings) = mpsc::channel();
@@ -159,7 +155,7 @@ fn the_thread_makes_the_reserve_again_whoever_had_it_given_back() {
     let path = directory.path().join(RESERVE);
     let wait_for_one = || {
         while !path.exists() {
-            rings.recv_timeout(10 * LOOK).expect("the thread looks");
+            rings.recv_timeout(10 * LOOK).expect("the thread polls");
         }
     };
     wait_for_one();

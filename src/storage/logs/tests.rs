@@ -1,4 +1,4 @@
-//! Logs that a start may find.
+//! Tests of opening logs in various states.
 
 use super::*;
 use crate::storage::data_dir;
@@ -12,9 +12,10 @@ fn start(data_dir: &mut DataDirectory, config: &Config) -> Result<Logs, Failure>
     open(data_dir, config, Way::Threads, &CheckpointState::default(), None)
 }
 
-/// A data directory without logs can be that of a start that was interrupted, or a new one beside old logs.
+/// A data directory that records no logs may come from an interrupted startup, or may be new next
+/// to an old WAL directory.
 #[test]
-fn a_new_member_does_not_take_the_records_of_an_earlier_one() {
+fn a_new_member_rejects_an_earlier_members_records() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let config = config(directory.path(), "2");
     let mut data_dir = DataDirectory::open(&config).expect("a new directory");
@@ -35,7 +36,7 @@ fn a_new_member_does_not_take_the_records_of_an_earlier_one() {
 }
 
 #[test]
-fn a_log_without_a_core_keeps_no_files_for_new_segments() {
+fn a_log_without_a_core_keeps_no_spare_segments() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let [two, one] = ["2", "1"].map(|cores| config(directory.path(), cores));
     let mut data_dir = DataDirectory::open(&two).expect("a new directory");

@@ -1,5 +1,5 @@
-//! Interrupts a checkpoint before each of its disk operations: the disk is full, or the process is killed. The old
-//! checkpoint must still be there, and the next attempt must succeed.
+//! Injects a full disk or a kill before each disk operation of a checkpoint build. The old
+//! checkpoint must survive, and the next build must succeed.
 
 use std::process::Command;
 
@@ -8,16 +8,17 @@ use crate::storage::files::steps::{self, Happens};
 
 const KEYS: usize = 3_000;
 
-/// Environment variable with step and directory, for the child process that is killed.
+/// Environment variable that passes the step and directory to the child process.
 const CHILD: &str = "CORED_TEST_KILLED_AT";
 
-/// The second checkpoint of a directory: some blocks are new, some are those of the first.
+/// The second checkpoint of a directory, with some new blocks and some shared with the first.
 fn second(checkpoints: &Checkpoints) -> CheckpointBuild {
     changes(checkpoints, [0, KEYS - 1, KEYS], 2, true)
 }
 
-/// Checks the checkpoint that a start would find, which is the first or the second. Returns its number.
-fn assert_whole(disk: &Disk) -> u64 {
+/// Verifies the checkpoint that startup would find, either the first or the second, and returns its
+/// number.
+fn assert_intact(disk: &Disk) -> u64 {
     let found = Checkpoints::read(disk.directory.path(), &disk.identity).expect("a checkpoint");
     let Found { manifest, base } = newest(&found);
     assert_eq!(base.touch(&KeyRange::all()), Ok(()));
@@ -28,7 +29,7 @@ fn assert_whole(disk: &Disk) -> u64 {
 }
 
 #[test]
-fn a_disk_that_is_full_at_any_step_changes_nothing_and_the_next_attempt_works() {
+fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
     for first in [true, false] {
         let mut failed = 0;
         for step in 0.. {
@@ -53,14 +54,14 @@ fn a_disk_that_is_full_at_any_step_changes_nothing_and_the_next_attempt_works() 
                 let named = left.iter().any(|name| name == MANIFEST_1) || !first;
                 assert_eq!(left.len(), if named { 2 } else { 0 }, "step {step}: {left:?}");
                 if !first {
-                    assert_eq!(assert_whole(&disk), 1, "step {step}");
+                    assert_eq!(assert_intact(&disk), 1, "step {step}");
                 }
                 checkpoints.build(&build).unwrap_or_else(|error| panic!("step {step}: {error}"));
             }
             if first {
                 assert_eq!(newest(&disk.open()).base.keys(), KEYS as u64);
             } else {
-                assert!(assert_whole(&disk) > 1, "step {step}");
+                assert!(assert_intact(&disk) > 1, "step {step}");
             }
             drop(checkpoints);
             assert_eq!(newest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
@@ -74,8 +75,8 @@ fn a_disk_that_is_full_at_any_step_changes_nothing_and_the_next_attempt_works() 
 
 #[test]
 fn child_that_is_killed_at_a_step() {
-    let Ok(told) = std::env::var(CHILD) else { return };
-    let (step, path) = told.split_once(' ').expect("a step and a directory");
+    let Ok(argument) = std::env::var(CHILD) else { return };
+    let (step, path) = argument.split_once(' ').expect("a step and a directory");
     let identity = Disk::new().identity;
     let mut checkpoints = Checkpoints::open(Path::new(path), &identity).expect("a directory");
     let build = match checkpoints.newest() {
@@ -89,27 +90,27 @@ fn child_that_is_killed_at_a_step() {
 }
 
 #[test]
-fn a_process_that_is_killed_at_any_step_leaves_the_old_checkpoint_or_the_new_one() {
+fn a_kill_at_any_step_leaves_the_old_or_the_new_checkpoint() {
     let mut found = [0; 3];
     for step in 0.. {
         let (disk, checkpoints) = Disk::with(KEYS);
         drop(checkpoints);
         let path = disk.directory.path().display();
-        let mut child = Command::new(std::env::current_exe().expect("a program"));
+        let mut child = Command::new(std::env::current_exe().expect("the test binary"));
         let name = "storage::checkpoints::tests::steps::child_that_is_killed_at_a_step";
         child.args(["--exact", name, "--nocapture"]).env(CHILD, format!("{step} {path}"));
         let output = child.output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         let killed = output.status.code() == Some(9);
-        assert!(killed || output.status.success(), "step {step}: {said}");
-        found[assert_whole(&disk) as usize] += 1;
-        // A start removes incomplete files and continues.
+        assert!(killed || output.status.success(), "step {step}: {stderr}");
+        found[assert_intact(&disk) as usize] += 1;
+        // Startup removes incomplete files and continues.
         let mut again = disk.open();
         again.tidy_up();
         assert_eq!(disk.names().iter().filter(|name| name.ends_with(MANIFEST)).count(), 1);
         let build = second(&again);
         again.build(&build).unwrap_or_else(|error| panic!("step {step}: {error}"));
-        assert_whole(&disk);
+        assert_intact(&disk);
         if !killed {
             break;
         }
