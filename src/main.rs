@@ -1,5 +1,5 @@
-//! The `cored` server: parses flags, sets up the log, and runs a member until it ends. Instead, `cored verify`
-//! checks a data directory, `cored dump` prints it, and `cored dev` runs a cluster for development.
+//! The `cored` binary: parses flags, sets up logging, and runs a member. Its subcommands check a
+//! data directory (`verify`), print one (`dump`), and run a development cluster (`dev`).
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write as _;
@@ -13,17 +13,17 @@ use cored::node::logging::{self, say};
 use cored::node::{self, dev, limits};
 use cored::storage::{dump, verify};
 
-/// The server allocates and frees many buffers of some KiB. glibc's allocator searches lists and merges free blocks
-/// for each, which took a seventh of the CPU time of a JSON request.
+/// The server allocates and frees many buffers of a few KiB. glibc's allocator searches and
+/// coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 unsafe extern "C" {
-    /// Part of the allocator. Returns memory to the system that was freed at least a second ago.
+    /// From mimalloc. Returns memory that has been free for at least a second to the OS.
     fn mi_collect(force: bool);
 }
 
-/// The exit code for a wrong command line, as in Go.
+/// The exit code for a usage error, as in Go.
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
@@ -56,16 +56,16 @@ fn run() -> ExitCode {
                 return ExitCode::FAILURE;
             }
             notes.iter().for_each(log_note);
-            let for_people = logging::is_for_people(&config.log);
+            let is_human_readable = logging::is_for_people(&config.log);
             let silent = !config.log.outputs.iter().any(|output| output == "stderr");
             match node::run(config) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(failure) => {
                     let code = failure.code();
-                    if !for_people {
+                    if !is_human_readable {
                         tracing::error!(error = %failure, exit_code = code, "the member has to stop");
                     }
-                    if silent || for_people {
+                    if silent || is_human_readable {
                         say(&format!("cored: {failure}\n"));
                     }
                     ExitCode::from(&failure)
@@ -93,8 +93,9 @@ fn run() -> ExitCode {
     }
 }
 
-/// Returns freed memory to the system once a second. By itself the allocator does so only when it is busy, and then
-/// requests would wait for it. Also counts descriptors for `/metrics`, which would delay requests, too.
+/// Starts a thread that returns freed memory to the OS once a second. The allocator would otherwise
+/// only do so while busy, delaying requests. The thread also counts file descriptors for
+/// `/metrics`, to keep that off the cores too.
 fn start_housekeeping() {
     let collect = || {
         loop {
@@ -104,11 +105,11 @@ fn start_housekeeping() {
             metrics::count_descriptors();
         }
     };
-    // Without this thread, the memory is returned later.
+    // If the thread fails to start, memory is merely returned later.
     let _ = std::thread::Builder::new().name("housekeeping".into()).spawn(collect);
 }
 
-/// The arguments with `--flag=value` as two.
+/// Splits each `--flag=value` into two arguments.
 fn separated(arguments: &[OsString]) -> Vec<OsString> {
     let separate = |argument: &OsString| match argument.to_str().and_then(|it| it.split_once('=')) {
         Some((flag, value)) if flag.starts_with("--") => vec![flag.into(), value.into()],
@@ -117,7 +118,6 @@ fn separated(arguments: &[OsString]) -> Vec<OsString> {
     arguments.iter().flat_map(separate).collect()
 }
 
-/// `cored dev`.
 fn dev(arguments: &[String]) -> ExitCode {
     if asks_for_help(arguments) {
         let _ = std::io::stdout().write_all(dev::USAGE.as_bytes());
@@ -140,12 +140,11 @@ const VERIFY_USAGE: &str = "\
 Usage:
 
   cored verify DIR [--wal-dir DIR]
-    Read the data directory DIR of a stopped server to its last byte: identity, checkpoint
-    and logs. Nothing is changed. The exit code is 0 when all is well, 19 when something is
-    damaged, and 13 while a server runs on it.
+    Check every byte of the data directory DIR of a stopped server: identity, checkpoint
+    and logs. Nothing is changed. The exit code is 0 if it is intact, 19 if it is
+    corrupt, and 13 if a server is using it.
 ";
 
-/// `cored verify DIR [--wal-dir DIR]`.
 fn verify(arguments: &[OsString]) -> ExitCode {
     let (data_dir, wal_dir) = match arguments {
         help if asks_for_help(help) => {
@@ -171,7 +170,6 @@ fn verify(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-/// `cored dump`.
 fn dump(arguments: &[OsString]) -> ExitCode {
     if asks_for_help(arguments) {
         let _ = std::io::stdout().write_all(dump::USAGE.as_bytes());

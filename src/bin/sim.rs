@@ -1,25 +1,25 @@
-//! Runs the simulation with many seeds, or with one seed and a trace. If a seed violates a rule or
-//! an assertion fails, prints the violation of the lowest such seed and exits with 1.
+//! Runs the simulation over many seeds, or over one seed with a trace. If any seed violates an
+//! invariant or fails an assertion, prints the lowest such seed and exits with status 1.
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
 use cored::sim::{Broken, Outcome, Plan, run_all};
 
-/// As in the server. With the allocator of glibc, a run takes a fifth longer.
+/// Same allocator as the server. Runs take 20% longer with glibc's.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str = "\
 usage: sim [flags]
-  --members N    simulate a cluster that begins with N members (without: a single member)
-  --nonsense     three members, of which one sends messages with wrong fields: only assertions count
-  --follow       the cluster follows another one at first, and takes over from it
-  --load         clients write as fast as they can: only the limits of memory and logs count
+  --members N    simulate a cluster that starts with N members (default: a single member)
+  --nonsense     three members, one of which sends malformed messages; checks only assertions
+  --follow       the cluster starts as a standby and takes over from its source
+  --load         clients write as fast as they can; checks only the memory and log limits
   --seed N       run seed N
-  --seeds N      run N seeds (1000, or 1 with --seed), from seed 0 or from that of --seed
+  --seeds N      run N seeds (1000, or 1 with --seed), starting at 0 or at --seed
   --steps N      number of random steps before all work is finished
-  --until T      end each run after T simulated milliseconds, without the checks at its end
+  --until T      stop each run after T simulated milliseconds, skipping the final checks
   --trace        print what happens; only for a single seed
 ";
 
@@ -37,7 +37,7 @@ fn main() -> ExitCode {
     match run_all(first..first.saturating_add(seeds), plan) {
         Ok(Outcome { fingerprint, answered, crashes }) => {
             println!("fingerprint {fingerprint:016x}");
-            println!("{seeds} seeds, {answered} answers, {crashes} crashes: no violation");
+            println!("{seeds} seeds, {answered} responses, {crashes} crashes: no violation");
             0.into()
         }
         Err(Broken { seed, promise }) => {
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Reads the command line. `None` if it is invalid.
+/// Parses the command line. Returns `None` if it is invalid.
 fn read(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
     let (mut seed, mut seeds, mut members, mut steps) = (None, None, None, None);
     let (mut until_ms, mut trace) = (None, None);
