@@ -1,5 +1,5 @@
-//! The memory into which recovery reads a segment. Recovery uses the part that has arrived while
-//! the disk still writes into the rest. This file knows nothing of frames.
+//! The buffer that recovery reads a segment into. Recovery parses the bytes that have arrived while
+//! the disk is still filling the rest.
 
 use std::ops::Range;
 use std::ptr::NonNull;
@@ -12,8 +12,8 @@ use crate::buffer::Buffer;
 
 /// Memory for one segment.
 ///
-/// It has three consecutive parts: bytes that were handed out, which are not written to any more;
-/// bytes that have arrived, which only the reader uses; and the rest, which the disk writes to.
+/// It has three consecutive regions: bytes that were handed out and are now immutable, bytes that
+/// have arrived and belong to the reader, and the remainder, which the disk is writing to.
 pub struct Area {
     /// Used only for its address: a slice of all of it would alias the parts that were handed out.
     memory: Arc<Buffer>,
@@ -22,7 +22,6 @@ pub struct Area {
 }
 
 impl Area {
-    /// Zero-filled memory of `bytes`.
     #[must_use]
     pub fn new(bytes: usize) -> Area {
         let mut buffer = Buffer::zeroed(bytes);
@@ -30,8 +29,8 @@ impl Area {
         Area { memory: Arc::new(buffer), start, handed_out: 0 }
     }
 
-    /// Memory of `bytes` for the next segment. Reuses this memory, with its old content, if it has
-    /// that size and no part of it is still in use.
+    /// Returns an area of `bytes` for the next segment. Reuses this allocation, without clearing
+    /// it, if it has that size and no slice of it is still alive.
     #[must_use]
     pub(crate) fn reuse(mut self, bytes: usize) -> Area {
         if self.capacity() != bytes || Arc::get_mut(&mut self.memory).is_none() {
@@ -41,30 +40,31 @@ impl Area {
         self
     }
 
-    /// Its size, in whole blocks.
+    /// The size in bytes, rounded up to whole blocks.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.memory.capacity()
     }
 
-    /// The address of byte `from`. The disk may write from there on, never before it.
+    /// The address of byte `from`. The disk may write at or after it, never before.
     pub(crate) fn target(&mut self, from: usize) -> *mut u8 {
         assert!((self.handed_out..=self.capacity()).contains(&from), "handed out or outside");
         self.start.as_ptr().wrapping_add(from)
     }
 
-    /// Copies `bytes` to `from`.
+    /// Copies `bytes` to offset `from`.
     pub(crate) fn fill(&mut self, from: usize, bytes: &[u8]) {
         assert!(bytes.len() <= self.capacity() - from, "the area is too small");
         let to = self.target(from);
-        // SAFETY: in bounds, after all that was handed out, and `self` is borrowed exclusively.
+        // SAFETY: the range is in bounds and past everything handed out, and `self` is borrowed
+        // exclusively.
         unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) }
     }
 
-    /// The bytes that have arrived, given that these are all bytes before `upto`.
+    /// Returns the bytes below `upto` that have not been handed out yet.
     ///
     /// # Safety
-    /// No code writes to the memory below `upto` any more.
+    /// Nothing may write to the memory below `upto` any more.
     pub(crate) unsafe fn arrived(&mut self, upto: usize) -> Arrived<'_> {
         assert!((self.handed_out..=self.capacity()).contains(&upto), "less than was handed out");
         Arrived { area: self, upto }
@@ -77,7 +77,7 @@ impl std::fmt::Debug for Area {
     }
 }
 
-// SAFETY: it alone writes to its memory; the parts that were handed out are only read.
+// SAFETY: the area is the only writer of its memory, and the slices it handed out are read-only.
 unsafe impl Send for Area {}
 
 /// The part of an [`Area`] that has arrived and was not handed out.
@@ -88,13 +88,12 @@ pub struct Arrived<'a> {
 }
 
 impl Arrived<'_> {
-    /// Their position in the area, in bytes.
+    /// The byte range within the area.
     #[must_use]
     pub fn range(&self) -> Range<usize> {
         self.area.handed_out..self.upto
     }
 
-    /// Its bytes.
     pub fn bytes(&mut self) -> &mut [u8] {
         let range = self.range();
         // SAFETY: the memory is initialised, and the range lies in it. `Area::arrived` requires
@@ -102,8 +101,7 @@ impl Arrived<'_> {
         unsafe { slice::from_raw_parts_mut(self.area.start.as_ptr().add(range.start), range.len()) }
     }
 
-    /// Hands out the bytes before position `to` of the area. The memory of the whole area is freed
-    /// when the last part that was handed out is dropped.
+    /// Hands out the bytes up to offset `to`. Each returned slice keeps the whole area allocated.
     pub fn give(&mut self, to: usize) -> Bytes {
         assert!(self.range().contains(&to) || to == self.upto, "it has not arrived");
         let range = self.area.handed_out..to;
@@ -111,15 +109,15 @@ impl Arrived<'_> {
         Bytes::from_owner(Part { memory: Arc::clone(&self.area.memory), range })
     }
 
-    /// Returns the memory after byte `at` to the system. Everything must have arrived, and the
-    /// bytes after `at` must not be needed any more.
+    /// Returns the memory after offset `at` to the OS. All reads must have completed, and the bytes
+    /// after `at` are discarded.
     pub(crate) fn release_after(&mut self, at: usize) {
         assert!(at >= self.area.handed_out, "it was handed out");
         self.area.memory.release_after(at);
     }
 }
 
-/// A part that was handed out.
+/// A read-only slice that keeps the area's memory alive.
 struct Part {
     memory: Arc<Buffer>,
     range: Range<usize>,
@@ -140,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_stay_while_the_rest_is_filled() {
+    fn slices_stay_valid_while_the_rest_is_filled() {
         let mut area = Area::new(6000);
         assert_eq!(area.capacity(), 8192);
         area.fill(0, b"one two ");
@@ -158,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_used_again_when_nobody_has_a_part() {
+    fn memory_is_reused_once_all_slices_are_dropped() {
         let mut area = Area::new(4096);
         area.fill(0, b"one");
         // SAFETY: only this test writes.
@@ -173,7 +171,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "handed out")]
-    fn what_was_handed_out_is_not_filled_again() {
+    fn overwriting_handed_out_bytes_panics() {
         let mut area = Area::new(10);
         // SAFETY: only this test writes.
         let _given = unsafe { area.arrived(5) }.give(5);

@@ -1,19 +1,18 @@
-//! A byte vector whose address and capacity are multiples of 4 KiB, as direct writes need them. Its
-//! memory is always initialised.
+//! An aligned byte buffer for `O_DIRECT` I/O. Its memory is always initialised.
 //!
-//! Small buffers come from the allocator. Buffers for whole segments are mapped: the kernel
-//! provides them filled with zeros, and gets the memory back as soon as the buffer is dropped.
+//! Small buffers come from the allocator. Segment-sized buffers use `mmap`, so the kernel zeroes
+//! them and reclaims them as soon as they are dropped.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::fmt;
 use std::ptr::{self, NonNull};
 use std::slice;
 
-/// The unit of every write. A group ends at a multiple of it. 4 KiB works for disks with sectors of
-/// 512 bytes and of 4 KiB.
+/// The alignment of every write; groups are padded to a multiple of it. 4 KiB suits disks with both
+/// 512-byte and 4 KiB sectors.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Buffers of this size and above are mapped.
+/// Buffers of at least this size use `mmap`.
 const MAPPED_BYTES_MIN: usize = 4 << 20;
 
 /// A byte vector whose address and capacity are multiples of [`BLOCK_BYTES`].
@@ -47,13 +46,11 @@ impl Buffer {
         buffer
     }
 
-    /// How many bytes it can hold.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.capacity_bytes
     }
 
-    /// Sets the length to 0 and keeps the memory.
     pub fn clear(&mut self) {
         self.len_bytes = 0;
     }
@@ -72,8 +69,8 @@ impl Buffer {
         self[start..].fill(0);
     }
 
-    /// Returns the memory after byte `at` to the system, if it is mapped; it then reads as zero.
-    /// The caller ensures that no code uses that memory.
+    /// Returns the memory after offset `at` to the OS if the buffer is mapped; it then reads as
+    /// zeros. The caller must ensure that this memory is not in use.
     pub(crate) fn release_after(&self, at: usize) {
         let kept_bytes = at.next_multiple_of(BLOCK_BYTES);
         if self.capacity_bytes >= MAPPED_BYTES_MIN && kept_bytes < self.capacity_bytes {
@@ -87,12 +84,11 @@ impl Buffer {
         }
     }
 
-    /// Where its memory begins.
     pub(crate) fn start(&self) -> NonNull<u8> {
         self.start
     }
 
-    /// Sets the length. Bytes that become visible keep their old content.
+    /// Sets the length without zeroing the newly exposed bytes.
     pub(crate) fn grow_to(&mut self, len_bytes: usize) {
         assert!(len_bytes <= self.capacity_bytes, "the buffer is too small");
         self.len_bytes = len_bytes;
@@ -155,8 +151,8 @@ fn map(capacity_bytes: usize) -> Option<NonNull<u8>> {
     if start == libc::MAP_FAILED {
         return None;
     }
-    // No huge pages: a virtual machine that reports its free memory to the host returns these
-    // first, and getting them again took two to three times as long as getting small pages.
+    // Huge pages are avoided on purpose. A VM with free page reporting returns them to the host
+    // first, and faulting them back in took two to three times as long as for small pages.
     NonNull::new(start.cast())
 }
 
@@ -180,11 +176,11 @@ mod tests {
         buffer.clear();
         buffer.extend(b"z");
         buffer.pad_to(8);
-        assert_eq!(&buffer[..], b"z\0\0\0\0\0\0\0", "old bytes never show");
+        assert_eq!(&buffer[..], b"z\0\0\0\0\0\0\0", "padding must overwrite old bytes");
     }
 
     #[test]
-    fn a_large_buffer_is_zero_and_gives_back_what_is_cut_off() {
+    fn a_mapped_buffer_starts_zeroed_and_releases_its_tail() {
         let bytes = MAPPED_BYTES_MIN + 3 * BLOCK_BYTES;
         let mut buffer = Buffer::zeroed(bytes);
         assert_eq!(buffer.as_ptr() as usize % BLOCK_BYTES, 0);
@@ -197,7 +193,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "too small")]
-    fn what_does_not_fit_is_refused() {
+    fn extending_past_the_capacity_panics() {
         Buffer::with_capacity(1).extend(&[1; BLOCK_BYTES + 1]);
     }
 }

@@ -1,5 +1,5 @@
-//! The errors of a log. After a failed write the state of the disk is unknown, so nothing is tried
-//! again: the first error of a log is also its last.
+//! Log errors. After a failed write the state of the disk is unknown, so nothing is retried: a
+//! log's first error is permanent.
 
 use std::io;
 use std::sync::Arc;
@@ -12,91 +12,50 @@ use crate::options::Owner;
 /// Cheap to clone, since a failed log returns the same error from every later call.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The disk failed or was full. Records that were reported durable are safe. The log reports no
-    /// others until it is opened again.
+    /// The disk failed or was full. Records already reported durable are safe, and no more are
+    /// reported until the log is reopened.
     #[error("{op} {file} at byte {offset_bytes}: {source}")]
     Io {
-        /// The operation that failed.
         op: &'static str,
-        /// The segment file, without its directory; empty when no single file is meant.
+        /// The segment file name, or empty if the error concerns no particular file.
         file: String,
-        /// Where in the file.
         offset_bytes: u64,
-        /// What the operating system said.
         source: Arc<io::Error>,
     },
-    /// Bytes that were reported durable are damaged. Recovery stops and changes nothing on the
-    /// disk.
-    #[error("{file}: damaged at byte {offset_bytes}{}", lane_text(*.lane))]
+    /// Bytes that were reported durable are corrupt. Recovery stops without modifying the disk.
+    #[error("{file}: corrupt at byte {offset_bytes}{}", lane_text(*.lane))]
     Corrupt {
-        /// The segment file, without its directory.
         file: String,
-        /// The number of the segment.
         segment: u64,
-        /// Where the first damaged frame (or header) begins.
+        /// The offset of the first corrupt frame or header.
         offset_bytes: u64,
-        /// The lane that the damaged frame names, if it can be read. It may be damaged too.
+        /// The lane in the corrupt frame's header, if readable. It may itself be corrupt.
         lane: Option<u16>,
     },
     /// A segment between two others is missing.
     #[error("{file}: missing, though later segments exist")]
-    Missing {
-        /// The segment file that should exist.
-        file: String,
-    },
+    Missing { file: String },
     /// The files belong to another cluster or member.
     #[error("{file}: belongs to {found}, this is {expected}")]
-    Foreign {
-        /// The segment file, without its directory.
-        file: String,
-        /// The owner that the options name.
-        expected: Owner,
-        /// The owner that the file names.
-        found: Owner,
-    },
-    /// The file belongs to another log than its name says.
+    Foreign { file: String, expected: Owner, found: Owner },
+    /// The log ID in the file's header does not match its name.
     #[error("{file}: holds log {found}, not log {expected}")]
-    WrongLog {
-        /// The segment file, without its directory.
-        file: String,
-        /// The number in the options.
-        expected: u16,
-        /// The number in the file.
-        found: u16,
-    },
+    WrongLog { file: String, expected: u16, found: u16 },
     /// The file was written by a newer release.
     #[error("{file}: format {found}, this release reads up to {supported}")]
-    NewerFormat {
-        /// The segment file, without its directory.
-        file: String,
-        /// The version in the file.
-        found: u32,
-        /// The newest version that this release reads.
-        supported: u32,
-    },
+    NewerFormat { file: String, found: u32, supported: u32 },
     /// Another process uses the directory.
     #[error("{directory}: locked, another process is using it")]
-    Locked {
-        /// The directory.
-        directory: String,
-    },
-    /// The system or the file system lacks a function that the log needs.
+    Locked { directory: String },
+    /// The kernel or the file system lacks a feature that the log needs.
     #[error("{what} does not work in {directory}: {source}")]
-    Unsupported {
-        /// What is needed.
-        what: &'static str,
-        /// The directory that was tried.
-        directory: String,
-        /// What the operating system said.
-        source: Arc<io::Error>,
-    },
+    Unsupported { what: &'static str, directory: String, source: Arc<io::Error> },
     /// The options contradict each other.
     #[error("log options: {0}")]
     Options(&'static str),
 }
 
 impl Error {
-    /// Whether the disk was full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         matches!(self, Error::Io { source, .. } if is_full(source))

@@ -1,5 +1,5 @@
-//! Collects records into groups while writes are in flight. Checksums and acknowledgements are
-//! added when a group is written.
+//! Batches records into groups while writes are in flight. Checksums and `acked_through` are filled
+//! in when a group is written.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,38 +9,38 @@ use crate::record::{self, CARRY, FIRST, FRAME_ALIGN, HEADER_BYTES, Header, LAST,
 /// Buffers kept for reuse: two in flight, one being filled, one spare.
 const POOL_BUFFERS_MAX: usize = 4;
 
-/// Carried state: lane and kind, and the payload.
+/// Carried state: `((lane, kind), payload)`.
 pub(crate) type Carry = ((u16, u8), Box<[u8]>);
 
 /// The content of one write.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) buffer: Buffer,
-    /// The newest record whose last frame is in this group.
+    /// The latest record whose last frame is in this group.
     pub(crate) ends: Option<u64>,
-    /// Records whose last frame is in this group.
+    /// The number of records whose last frame is in this group.
     pub(crate) records: u64,
-    /// Carried state that was set while this was the last group. It takes effect once the group has
-    /// its position: the state at the head of a segment must not be newer than the records that
-    /// follow it.
+    /// Carried state that was set while this group was being filled. It takes effect only once the
+    /// group has a position, because the state at a segment's head must not be newer than the
+    /// records that follow it.
     pub(crate) carries: Vec<Carry>,
 }
 
 impl Group {
-    /// The newest record begun before this group's first frame.
+    /// The latest record started before this group's first frame.
     pub(crate) fn begun_before(&self) -> u64 {
         let first = record::header(&self.buffer);
         first.sequence - u64::from(first.flags & FIRST != 0)
     }
 }
 
-/// Appended records that wait for a write, as groups in order.
+/// The groups waiting to be written, in order.
 #[derive(Debug)]
 pub(crate) struct Queue {
     groups: VecDeque<Group>,
     group_bytes_max: usize,
     waiting_bytes: usize,
-    /// The newest sequence that was assigned.
+    /// The latest sequence assigned.
     newest: u64,
     pool: Vec<Buffer>,
 }
@@ -86,7 +86,7 @@ impl Queue {
         }
     }
 
-    /// Assigns the next sequence without storing a record: for a log that has failed.
+    /// Assigns the next sequence without storing a record. A failed log uses this to drop appends.
     pub(crate) fn skip(&mut self) -> u64 {
         self.newest += 1;
         self.newest
@@ -142,8 +142,8 @@ impl Queue {
         self.waiting_bytes += HEADER_BYTES;
     }
 
-    /// Sets carried state as of now: after the records appended so far, before later ones. Returns
-    /// it if no group waits, since it then takes effect at once.
+    /// Sets carried state, ordered after the records appended so far. If no group is queued,
+    /// returns it for the caller to apply immediately.
     pub(crate) fn set_carry(&mut self, carry: Carry) -> Option<Carry> {
         match self.groups.back_mut() {
             Some(group) => {
@@ -172,7 +172,7 @@ impl Queue {
     }
 }
 
-/// The head of a new segment: carried state, then the group that opens the segment.
+/// Builds a new segment's first write: the carried state followed by `group`.
 pub(crate) fn with_head(carried: &BTreeMap<(u16, u8), Box<[u8]>>, group: &Group) -> Buffer {
     let head_bytes: usize = carried.values().map(|state| record::frame_bytes(state.len())).sum();
     let mut buffer = Buffer::with_capacity(head_bytes + group.buffer.len());

@@ -1,9 +1,9 @@
-//! A durable sequence of byte records.
+//! A write-ahead log: a durable sequence of byte records.
 //!
-//! A [`Log`] copies opaque records into groups, writes each group with one aligned write and
-//! reports up to which record everything is durable. Opening the log returns every record that was
-//! ever reported durable, in order, or an error that names the damaged place. The log knows nothing
-//! of Raft, keys or clients. Only `open`, `wait`, `flush` and `close` block. It reads no clock: the
+//! A [`Log`] batches opaque records into groups, writes each group with one aligned write, and
+//! reports the latest durable record. Opening the log replays every record that was ever reported
+//! durable, in order, or fails with the location of the corruption. The log knows nothing about
+//! Raft, keys or clients. Only `open`, `wait`, `flush` and `close` block. It reads no clock: the
 //! caller passes the time to [`Log::tick`].
 //!
 //! ```text
@@ -12,8 +12,8 @@
 //!                 └── records that arrive while a write is in flight form the next group
 //! ```
 //!
-//! [`segment`] describes the header of a file, [`record`] a frame, and [`recover`] the rule that
-//! tells an unfinished last write from damage.
+//! [`segment`] describes the file header, [`record`] the frame format, and [`recover`] how a torn
+//! write is distinguished from corruption.
 
 mod area;
 mod buffer;

@@ -1,5 +1,5 @@
-//! The running log: writes one group at a time while the next one fills, and tracks which records
-//! are durable. It does not know how a disk writes or what a record means.
+//! The open log. It writes one group while the next one fills, and tracks which records are
+//! durable. It knows neither how the disk performs I/O nor what records contain.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::RawFd;
@@ -24,8 +24,8 @@ pub use stats::{Position, Stats};
 
 /// A durable sequence of byte records on a disk `D`.
 ///
-/// After its first error the log has failed: every later call that can return an error returns this
-/// one, new records are dropped, and [`Log::durable`] no longer changes.
+/// The first error is permanent: every later fallible call returns it, new records are dropped, and
+/// [`Log::durable`] stops advancing.
 #[derive(Debug)]
 pub struct Log<D> {
     disk: D,
@@ -35,7 +35,7 @@ pub struct Log<D> {
     durable: u64,
     /// The highest `acked_through` in a durable frame.
     sealed_through: u64,
-    /// When the seal is due, and the number of finished groups when that was decided.
+    /// The seal's deadline, and `groups_finished` at the time it was set.
     seal_due: Option<(u64, u64)>,
     now_ms: u64,
     /// Checksum of the last frame.
@@ -45,7 +45,8 @@ pub struct Log<D> {
     ready: VecDeque<SegmentHeader>,
     preparing: Option<SegmentHeader>,
     refused: Option<full::Refused>,
-    /// There may be space since the segment in `preparing` was requested.
+    /// Space may have been freed since the segment in `preparing` was requested, so retry if it
+    /// fails.
     asks_again: bool,
     epoch: u64,
     segments: Segments,
@@ -55,7 +56,7 @@ pub struct Log<D> {
     stats: Stats,
 }
 
-/// The segment that is written to.
+/// The segment being written.
 #[derive(Clone, Copy, Debug)]
 struct CurrentSegment {
     header: SegmentHeader,
@@ -81,22 +82,21 @@ struct GroupWrite {
 struct Segments {
     /// For each segment the first sequence that begins in it or in a later one.
     begins: BTreeMap<u64, u64>,
-    /// The newest segment whose first group is durable, and with it the carried state at its head.
+    /// The latest segment whose first group, and with it the carried state, is durable.
     headed: u64,
     /// The first segment that repeats all carried state at its head.
     carries_from: u64,
 }
 
 impl<D: Disk> Log<D> {
-    /// Opens the log on `disk`, or creates it, and passes every record to `visit`, in order,
-    /// carried state included. Blocks until the disk is done.
+    /// Opens or creates the log on `disk`, and passes every record to `visit` in order, including
+    /// carried state. Blocks on disk I/O.
     ///
-    /// When it returns, all these records are durable, and an unfinished last write cannot
-    /// reappear.
+    /// On return, all these records are durable, and a discarded torn write cannot reappear.
     ///
     /// # Errors
     /// - [`Error::Corrupt`], [`Error::Missing`] if records that were reported durable are lost.
-    ///   `visit` may have been called before. Nothing was changed on the disk.
+    ///   `visit` may already have been called. The disk is left unmodified.
     /// - [`Error::Foreign`], [`Error::WrongLog`], [`Error::NewerFormat`] if the files are not ours.
     /// - [`Error::Options`] if the options contradict each other, or are too small for the carried
     ///   state.
@@ -122,8 +122,7 @@ impl<D: Disk> Log<D> {
             return Err(Error::Options("segment_bytes is too small for the carried state"));
         }
         if !log.is_sealed() {
-            // These records count as reported from now on, so a seal must prove that they are
-            // durable.
+            // The caller has now seen these records, so a seal must prove that they are durable.
             log.queue.seal();
             log.stats.seals += 1;
             log.flush()?;
@@ -131,11 +130,8 @@ impl<D: Disk> Log<D> {
         Ok((log, recovered))
     }
 
-    /// Reads all of the log like [`Log::open`], but changes nothing: the records need not be
-    /// durable afterwards, and an unfinished last write stays.
-    ///
-    /// # Errors
-    /// As [`Log::open`].
+    /// Reads the entire log and fails like [`Log::open`], but modifies nothing: records are not
+    /// synced, and a torn tail is left in place.
     pub fn verify(
         mut disk: D,
         options: Options,
@@ -172,11 +168,11 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Copies a record, given in parts, into the last group. Starts no write. The record is durable
-    /// when [`Log::durable`] reaches the returned sequence. After a crash, a record comes back
-    /// completely or not at all.
+    /// Copies a record, given in parts, into the current group without starting a write. The record
+    /// is durable once [`Log::durable`] reaches the returned sequence. Records are atomic across
+    /// crashes.
     ///
-    /// The caller limits what waits, see [`Log::waiting_bytes`].
+    /// The caller is responsible for backpressure; see [`Log::waiting_bytes`].
     ///
     /// # Panics
     /// If the payload is longer than [`crate::PAYLOAD_BYTES_MAX`].
@@ -187,14 +183,13 @@ impl<D: Disk> Log<D> {
         Sequence(self.queue.append(lane, kind, payload))
     }
 
-    /// Sets the state that is repeated at the head of every later segment for this lane and kind.
-    /// This writes nothing. Append the state as a record too, with the same lane, kind and payload,
-    /// and without [`Log::submit`] or [`Log::complete`] in between: so it is also in the segments
-    /// before the next head. Recovery returns both, and the last one counts.
+    /// Sets the *carried state* for this lane and kind, which is repeated at the head of every
+    /// later segment. This call writes nothing. To cover the current segment, also append the state
+    /// as a record with the same lane, kind and payload, with no [`Log::submit`] or
+    /// [`Log::complete`] in between. Recovery returns both, and the last one wins.
     ///
-    /// After [`Log::open`], set all carried state again. The log knows only the state that it found
-    /// at the head of a segment. State that was set later would be lost with the segments that are
-    /// recycled.
+    /// Set all carried state again after [`Log::open`]. The log only remembers state that it found
+    /// at a segment's head, so state set later would be lost when its segment is recycled.
     ///
     /// # Panics
     /// If all carried state together exceeds [`Options::carry_bytes_max`].
@@ -222,33 +217,25 @@ impl<D: Disk> Log<D> {
         self.carried.values().map(|state| record::frame_bytes(state.len())).sum()
     }
 
-    /// Starts a write if none is in flight, and a second one if enough bytes wait. Never blocks.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
+    /// Starts a write if none is in flight, and a second one if enough bytes are queued. Never
+    /// blocks.
     pub fn submit(&mut self) -> Result<(), Error> {
         self.check()?;
         let result = self.start_groups();
         self.keep_error(result)
     }
 
-    /// Processes finished writes and starts the next group if one waits. Returns the newest durable
-    /// sequence if it has advanced. A group counts only when all earlier groups are durable. Makes
-    /// no system call if no operation has ended.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
+    /// Processes completed writes and starts the next queued group. Returns the latest durable
+    /// sequence if it has advanced, which requires all earlier groups to be durable too. Makes no
+    /// system call if nothing has completed.
     pub fn complete(&mut self) -> Result<Option<Sequence>, Error> {
         self.check()?;
         let result = self.reap(false);
         self.keep_error(result)
     }
 
-    /// Blocks until a write ends, at most for `at_most`; may return early. For a caller with
-    /// nothing else to do, this is much cheaper than to be woken by [`Log::wake_fd`].
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
+    /// Blocks up to `at_most` for a write to complete; may return early. For an otherwise idle
+    /// caller, this is much cheaper than being woken through [`Log::wake_fd`].
     pub fn wait(&mut self, at_most: Duration) -> Result<(), Error> {
         self.check()?;
         let result = self.disk.wait(at_most);
@@ -275,17 +262,14 @@ impl<D: Disk> Log<D> {
         self.in_flight.len()
     }
 
-    /// Bytes appended whose write has not started.
+    /// Bytes appended but not yet submitted to the disk.
     #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         self.queue.waiting_bytes()
     }
 
-    /// Writes the seal when the log has been idle for long enough. `now_ms` comes from any
+    /// Writes a seal once the log has been idle for long enough. `now_ms` may come from any
     /// monotonic clock.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
         self.check()?;
         self.now_ms = now_ms;
@@ -306,8 +290,8 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// The time at which [`Log::tick`] should be called; it may be in the past. `None` while writes
-    /// are in flight (ask again after [`Log::complete`]), and if the log is idle and sealed.
+    /// When [`Log::tick`] should next be called, possibly in the past. `None` while writes are in
+    /// flight (check again after [`Log::complete`]), or if the log is idle and sealed.
     #[must_use]
     pub fn next_tick_ms(&self) -> Option<u64> {
         if self.failed.is_some() || self.pending() || self.is_sealed() {
@@ -316,7 +300,8 @@ impl<D: Disk> Log<D> {
         Some(self.seal_due.map_or(self.now_ms, |(due_ms, _)| due_ms))
     }
 
-    /// Whether the disk has operations in progress. [`Log::wake_fd`] becomes readable when one ends.
+    /// Whether the disk has operations in flight. [`Log::wake_fd`] becomes readable when one
+    /// completes.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.disk.is_busy()
@@ -342,19 +327,14 @@ impl<D: Disk> Log<D> {
         begins.filter(|&(_, &first)| first <= sequence.0).map(|(&segment, _)| segment).next()
     }
 
-    /// The oldest segment that the log still has.
     #[must_use]
     pub fn oldest_segment(&self) -> u64 {
         let oldest = self.segments.begins.keys().next();
         oldest.copied().unwrap_or(self.current.header.segment)
     }
 
-    /// Recycles the segments below `segment`, in the background. The caller no longer needs their
-    /// records. A segment stays as long as it may hold the only durable copy of some carried state.
-    /// Returns the number of recycled segments.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
+    /// Recycles the segments below `segment` in the background, and returns how many. A segment is
+    /// kept as long as it may hold the only durable copy of some carried state.
     pub fn recycle_below(&mut self, segment: u64) -> Result<usize, Error> {
         self.check()?;
         let headed = self.segments.headed;
@@ -382,11 +362,8 @@ impl<D: Disk> Log<D> {
         self.stats
     }
 
-    /// Blocks until all appended records are durable, and returns the newest durable sequence.
+    /// Blocks until all appended records are durable, and returns the latest durable sequence.
     /// Fails if the disk has no space for the next segment.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
     pub fn flush(&mut self) -> Result<Sequence, Error> {
         self.submit()?;
         while self.pending() {
@@ -399,11 +376,8 @@ impl<D: Disk> Log<D> {
         Ok(Sequence(self.durable))
     }
 
-    /// Writes what waits, then the seal. Also waits until retired segments are removed, since the
-    /// next start would read them again.
-    ///
-    /// # Errors
-    /// [`Error::Io`], or the error with which the log had failed.
+    /// Flushes and seals the log. Also waits until retired segments are removed, because recovery
+    /// would otherwise read them again.
     pub fn close(mut self) -> Result<(), Error> {
         self.flush()?;
         if !self.is_sealed() {
@@ -412,8 +386,8 @@ impl<D: Disk> Log<D> {
             self.flush()?;
         }
         self.disk.hurry();
-        // Everything is durable, so a file that cannot be removed is no error: the next start
-        // reads it again.
+        // Everything is durable, so failing to remove a file is harmless: recovery just reads it
+        // again.
         while self.disk.is_busy() && self.reap(true).is_ok() {}
         Ok(())
     }
@@ -471,11 +445,11 @@ impl<D: Disk> Log<D> {
                     self.refused = None;
                     let header = self.preparing.take();
                     let header = header.filter(|header| header.segment == segment);
-                    self.ready.push_back(header.expect("a disk reports what was asked for"));
+                    self.ready.push_back(header.expect("this segment was requested"));
                 }
                 Some(Completion::Retired { segment, result }) => {
                     self.io("retire", segment, 0, result)?;
-                    // The retired segment may have left space.
+                    // Retiring the segment may have freed space.
                     self.try_again()?;
                 }
             }
@@ -515,7 +489,7 @@ impl<D: Disk> Log<D> {
     }
 
     fn start_groups(&mut self) -> Result<(), Error> {
-        while self.may_start() {
+        while self.can_start_write() {
             let group = self.queue.front().expect("may_start saw one");
             let Some(bytes) = self.opens_segment(group) else {
                 if self.may_prepare() {
@@ -535,7 +509,7 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    fn may_start(&self) -> bool {
+    fn can_start_write(&self) -> bool {
         if self.queue.is_empty() || self.in_flight.len() >= self.options.in_flight_max {
             return false;
         }

@@ -1,4 +1,4 @@
-//! The settings of a log and the bounds that they must keep.
+//! Log options and their validation.
 
 use std::fmt;
 
@@ -10,12 +10,10 @@ pub const SEGMENT_BYTES_MIN: u64 = 16 * 1024;
 /// The largest segment: recovery holds one segment in memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-/// The owner of a log. Files of another owner are refused.
+/// The owner of a log. Files with a different owner are rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Owner {
-    /// The cluster.
     pub cluster: u64,
-    /// The member of that cluster.
     pub member: u64,
 }
 
@@ -25,28 +23,26 @@ impl fmt::Display for Owner {
     }
 }
 
-/// The settings of a log.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The number of this log among those in its directory.
+    /// The ID of this log within its directory.
     pub log: u16,
-    /// The owner of the log.
     pub owner: Owner,
-    /// Size of the largest segment files, a multiple of 4 KiB. Segments grow up to this limit with
-    /// the use of the log; see [`Log::end_cycle`](crate::Log::end_cycle).
+    /// The maximum segment size, a multiple of 4 KiB. Segments grow towards it with the write
+    /// volume; see [`Log::end_cycle`](crate::Log::end_cycle).
     pub segment_bytes: u64,
     /// Size of the first and smallest segment, in multiples of `group_bytes_max`; at least 2.
     pub first_segment_groups: u64,
     /// The largest single write, without the carried state at the head of a segment. A multiple of
     /// 4 KiB, at most half a segment. Longer records are split.
     pub group_bytes_max: usize,
-    /// Writes in flight, 1 or 2. The second needs `second_write_bytes`.
+    /// The maximum number of writes in flight, 1 or 2. See also `second_write_bytes`.
     pub in_flight_max: usize,
-    /// A second write starts beside the first when at least this many bytes wait. Fewer bytes wait
-    /// for the first write to end, and form a fuller group.
+    /// A second concurrent write starts once this many bytes are queued. Below that, records wait
+    /// for the first write to complete and form a larger group.
     pub second_write_bytes: usize,
-    /// A random number that is mixed into the checksums of new segments, so that no client can
-    /// store a value that passes for a frame of this log.
+    /// A random number mixed into the checksums of new segments, so that a client cannot store a
+    /// value that parses as a valid frame.
     pub salt: u64,
     /// How long an idle log waits before it writes its seal, in milliseconds.
     pub seal_after_ms: u64,
@@ -82,8 +78,7 @@ impl Options {
         self.segment_bytes.min(self.first_segment_groups * self.group_bytes_max as u64)
     }
 
-    /// # Errors
-    /// [`Error::Options`] names the rule that is violated.
+    /// Fails with [`Error::Options`], naming the violated constraint.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let block = BLOCK_BYTES as u64;
         let group = self.group_bytes_max as u64;

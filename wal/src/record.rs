@@ -1,13 +1,12 @@
-//! The bytes of one frame: how they are written and checked. A record is one frame, or several if
-//! it is longer than a group.
+//! The frame format and its validation. A record is one frame, or several if it is larger than a
+//! group.
 
 use crate::buffer::Buffer;
 use crate::segment::Key;
 
-/// The longest record: 1 GiB.
+/// The maximum record size: 1 GiB.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 
-/// The length of a frame's header.
 pub const HEADER_BYTES: usize = 40;
 
 /// Frames start at multiples of this.
@@ -23,7 +22,8 @@ pub struct Sequence(pub u64);
 pub const FIRST: u8 = 1;
 /// The last frame of a record.
 pub const LAST: u8 = 2;
-/// Carried state at the head of a segment, whole in one frame. With [`LAST`], the last of the head.
+/// Carried state at a segment's head, always a single frame. Combined with [`LAST`] on the head's
+/// final carried frame.
 pub const CARRY: u8 = 4;
 /// The seal of an idle log: no payload, only `acked_through`.
 pub const SEAL: u8 = 8;
@@ -33,7 +33,7 @@ pub const SEAL: u8 = 8;
 /// ```text
 /// offset  size  field
 ///      0     4  crc32c         over bytes 4..40 and the payload, seeded by the segment's key
-///      4     4  mark           from the segment's key: identifies one use of one file
+///      4     4  tag            from the segment's key: identifies one use of one file
 ///      8     8  sequence       of the record; in carried state and seals that of the last record begun
 ///     16     8  acked_through  every record up to this was durable when the frame was written
 ///     24     4  previous       crc32c of the previous frame, across groups and segments; 0 for the first
@@ -46,17 +46,11 @@ pub const SEAL: u8 = 8;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Header {
-    /// Number of the record.
     pub sequence: u64,
-    /// Every record up to this one was durable when the frame was written.
     pub acked_through: u64,
-    /// Checksum of the previous frame.
     pub previous: u32,
-    /// Payload bytes in this frame.
     pub len_bytes: u32,
-    /// The caller's lane.
     pub lane: u16,
-    /// The caller's kind.
     pub kind: u8,
     /// [`FIRST`], [`LAST`], [`CARRY`], [`SEAL`].
     pub flags: u8,
@@ -65,8 +59,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// Whether the frame was written for this position of its file. A disk can write a valid frame
-    /// to the wrong place.
+    /// Whether the frame was written for this file offset. Detects misdirected writes.
     #[must_use]
     pub fn belongs_at(&self, offset_bytes: u64) -> bool {
         u64::from(self.place) * FRAME_ALIGN as u64 == offset_bytes
@@ -76,11 +69,9 @@ impl Header {
 /// A frame that passed every check.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame<'a> {
-    /// Its header.
     pub header: Header,
-    /// Its checksum, which the next frame repeats as `previous`.
+    /// The checksum, which the next frame repeats as `previous`.
     pub crc: u32,
-    /// Its payload.
     pub payload: &'a [u8],
 }
 
@@ -90,9 +81,9 @@ pub fn frame_bytes(payload_bytes: usize) -> usize {
     (HEADER_BYTES + payload_bytes).next_multiple_of(FRAME_ALIGN)
 }
 
-/// Appends the header of a frame to a group. The fields that are known only when the group is
-/// written (checksum, mark, `acked_through`, `previous`, place) stay zero until [`finish`]. The
-/// caller then appends exactly `header.len_bytes` and pads to [`FRAME_ALIGN`].
+/// Appends a frame header to a group. Fields that are only known at write time (checksum, tag,
+/// `acked_through`, `previous`, `place`) stay zero until [`finish`]. The caller must then append
+/// exactly `header.len_bytes` and pad to [`FRAME_ALIGN`].
 pub(crate) fn begin(buffer: &mut Buffer, header: &Header) {
     let mut bytes = [0; HEADER_BYTES];
     bytes[8..16].copy_from_slice(&header.sequence.to_le_bytes());
@@ -129,14 +120,14 @@ pub(crate) fn finish(
     previous
 }
 
-/// Whether the bytes at `at` carry the mark of this segment. The checksum is not checked.
+/// Whether the bytes at `at` carry this segment's tag. Does not verify the checksum.
 #[must_use]
 pub fn is_marked(bytes: &[u8], at: usize, key: Key) -> bool {
     bytes.len() >= at + HEADER_BYTES && read_u32(bytes, at + 4) == key.mark
 }
 
-/// The frame at `at`, if its mark, flags and checksum are valid. Does not check whether it belongs
-/// there.
+/// Decodes the frame at `at` if its tag, flags and checksum are valid. Does not check whether it
+/// belongs at that offset.
 #[must_use]
 pub fn decode(bytes: &[u8], at: usize, key: Key) -> Option<Frame<'_>> {
     if !is_marked(bytes, at, key) {
@@ -208,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_chained() {
+    fn frames_round_trip_and_chain_their_checksums() {
         let key = Key::new(1, 2, 3, 4);
         let bytes = two_frames(key);
         let first = decode(&bytes, 0, key).expect("valid");
@@ -234,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_no_frame() {
+    fn zeros_do_not_decode_as_a_frame() {
         assert!(decode(&[0; 4096], 0, Key::new(0, 0, 0, 0)).is_none());
     }
 }

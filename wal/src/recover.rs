@@ -1,35 +1,36 @@
-//! Reads a log from its first segment, finds its end, and tells an unfinished last write (a torn
-//! tail) from damage. It changes nothing on the disk, but says what must be overwritten before the
-//! log continues.
+//! Recovery: reads a log from its first segment, finds its end, and distinguishes a torn tail (an
+//! incomplete last write) from corruption. It never writes, but returns the blocks that must be
+//! zeroed before the log is appended to.
 //!
-//! Frames form a chain: each contains the checksum of the previous one and is valid only for one
-//! use of one file. The next frame is in one of three places: directly after the last one (same
-//! group), at the next block (next group), or in the first block of the next segment. If it is in
-//! none of them, the log ends here or is damaged here. All valid frames after this point then
-//! decide, by their `acked_through`:
+//! Frames form a chain: each contains the previous frame's checksum and is valid only for one use
+//! of one file. The next frame is in one of three places: directly after the last one (same group),
+//! at the next block (next group), or in the first block of the next segment. If it is in none of
+//! them, the log either ends here or is corrupt. The `acked_through` of the valid frames after this
+//! point decides which:
 //!
-//! - A frame has `acked_through` ≥ the missing sequence: that record was reported durable and is
-//!   lost. This is damage ([`Error::Corrupt`]), and nothing is changed.
-//! - No frame has: the missing records were never reported durable. If two writes were in flight,
-//!   the later one may be complete; it is dropped together with the earlier one.
+//! - If any has `acked_through` ≥ the missing sequence, that record was reported durable and has
+//!   been lost. Recovery fails with [`Error::Corrupt`] and modifies nothing.
+//! - Otherwise the missing records were never reported durable. If two writes were in flight, the
+//!   later one may be complete; it is discarded along with the earlier one.
 //!
-//! Two shortcuts save reading. [`crate::Log::verify`] does without them.
+//! Two shortcuts reduce the amount read. [`crate::Log::verify`] uses neither.
 //!
-//! - If the last segment with frames has more free space than the writes in flight can have needed,
-//!   the log never entered the next segment. Of that one, only the head is read. To hide a record,
-//!   damage would have to hit all of this free space and, separately, the head.
-//! - If the next 64 groups (16 MiB) after the end hold no frame, the rest of the segment is only
-//!   sampled. To hide a record, damage would have to be as large as that and leave less than 16
-//!   groups after it.
+//! - If the last segment with frames has more free space than the writes in flight could have used,
+//!   the log never entered the next segment, so only that segment's head is read. To hide a record,
+//!   corruption would have to hit all of this free space and, separately, that head.
+//! - If the 64 groups (16 MiB) after the end contain no frame, the rest of the segment is only
+//!   sampled. To hide a record, corruption would have to be that large and be followed by fewer
+//!   than 16 groups.
 //!
-//! **Why a dropped tail never reappears.** `Found::voids` lists all blocks after the end that
-//! contain marks of their segment. The log overwrites them with zeros, durably, before it accepts a
-//! record, and continues at the next block. After a power cut in between, some of the same blocks
-//! are left. None of them continues the chain, so the next recovery decides the same. The rest of a
-//! block with valid frames is never overwritten. A torn frame there cannot become complete later:
-//! its missing part would be in blocks that now belong to other groups, and these begin with their
-//! own frames. Recovered records that were perhaps never reported are made durable and sealed
-//! first, since they count as reported now.
+//! **Why a discarded tail never reappears.** `Found::voids` lists all blocks after the end that
+//! contain their segment's tag. The log durably zeroes them before it accepts a record, and
+//! continues at the next block. A power loss during zeroing leaves some of the same blocks behind.
+//! None of them continues the chain, so the next recovery reaches the same result.
+//!
+//! The remainder of a block with valid frames is never overwritten. A torn frame there cannot
+//! become complete later, because its missing part would lie in blocks that now belong to other
+//! groups, which start with their own frames. Recovered records may never have been reported
+//! durable, so they are synced and sealed before the log is used.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,26 +51,24 @@ mod tail;
 use chain::Chain;
 use tail::Tail;
 
-/// A record as recovery returns it.
+/// A recovered record.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    /// The caller's lane.
     pub lane: u16,
-    /// The caller's kind.
     pub kind: u8,
-    /// Whether this is carried state, repeated at the head of a segment. Of all carried and
-    /// ordinary records of one lane and kind, the last one counts.
+    /// Whether this is carried state, repeated at the head of a segment. Among the carried and
+    /// ordinary records of one lane and kind, the last one wins.
     pub carry: bool,
-    /// Its number. Carried state has the number of the record before it.
+    /// Carried state has the sequence of the preceding record.
     pub sequence: Sequence,
     /// The segment in which it begins.
     pub segment: u64,
-    /// The payload, a slice of the memory of its segment. That memory is freed when the last slice
-    /// is dropped. A record that spans segments has its own memory.
+    /// A slice of the segment's buffer, which stays allocated until the last such slice is dropped.
+    /// A record that spans segments has its own allocation.
     pub payload: &'a Bytes,
 }
 
-/// The result of recovery, without the records.
+/// A summary of what recovery found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// Ordinary records returned.
@@ -80,26 +79,23 @@ pub struct Recovered {
     pub bytes: u64,
     /// Bytes of the segments up to the end of the log, padding included.
     pub used_bytes: u64,
-    /// Segments that exist.
+    /// The number of segments.
     pub segments: u64,
-    /// The oldest segment.
     pub oldest_segment: u64,
-    /// The newest record returned.
+    /// The latest record returned.
     pub newest: Sequence,
-    /// Where an unfinished last write was dropped, if there was one.
+    /// Where a torn tail was discarded, if there was one.
     pub torn: Option<Torn>,
 }
 
-/// The position of a dropped tail.
+/// The start of a discarded torn tail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Torn {
-    /// The segment file.
     pub file: String,
-    /// Where the dropped tail begins.
     pub offset_bytes: u64,
 }
 
-/// Blocks after the end that must be zero before the log continues.
+/// Blocks after the end of the log that must be zeroed before appending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Void {
     pub(crate) segment: u64,
@@ -107,7 +103,7 @@ pub(crate) struct Void {
     pub(crate) to_bytes: u64,
 }
 
-/// Everything that the log needs to continue.
+/// The recovered state from which the log resumes.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) recovered: Recovered,
@@ -118,23 +114,20 @@ pub(crate) struct Found {
     pub(crate) offset_bytes: u64,
     /// Checksum of the last frame.
     pub(crate) previous: u32,
-    /// The newest sequence begun, complete or not.
+    /// The latest sequence started, complete or not.
     pub(crate) begun: u64,
     /// The highest `acked_through` in the chain.
     pub(crate) acked_through: u64,
     pub(crate) voids: Vec<Void>,
-    /// The newest segment whose head is complete, or 0.
+    /// The latest segment whose head is complete, or 0.
     pub(crate) headed: u64,
     pub(crate) carried: BTreeMap<(u16, u8), Box<[u8]>>,
     /// For each segment the first sequence that begins in it or in a later one.
     pub(crate) begins: BTreeMap<u64, u64>,
 }
 
-/// Reads every segment of the log in order and passes each complete record to `visit`. With
-/// `thorough`, reads all bytes.
-///
-/// # Errors
-/// As [`crate::Log::open`]. `visit` may have been called before damage is found.
+/// Reads the segments in order and passes each complete record to `visit`. With `thorough`, takes
+/// no shortcuts. Fails like [`crate::Log::open`], possibly after calling `visit`.
 pub(crate) fn recover<D: Disk>(
     disk: &mut D,
     options: &Options,
@@ -161,13 +154,13 @@ pub(crate) fn recover<D: Disk>(
         headers,
     };
     let mut tail = Tail::default();
-    // Whether the log cannot have reached this segment: the one before was not reached either, or
-    // has too much free space.
-    let mut is_far = false;
+    // True if the log cannot have reached this segment, because the previous one was not reached
+    // either or still has plenty of free space.
+    let mut is_unreached = false;
     let mut area = None;
     for index in 0..found.headers.len() {
         let header = found.headers[index];
-        if is_far && !thorough && is_untouched(disk, options, &header)? {
+        if is_unreached && !thorough && is_untouched(disk, options, &header)? {
             tail.missing.get_or_insert(index);
             continue;
         }
@@ -186,7 +179,7 @@ pub(crate) fn recover<D: Disk>(
         })?;
         area = Some(used);
         match ended {
-            Some(ended) => look_behind(disk, options, &header, ended, &found, &mut tail)?,
+            Some(ended) => sample_remainder(disk, options, &header, ended, &found, &mut tail)?,
             None => {
                 return Err(Error::Corrupt {
                     file: segment::file_name(options.log, header.segment),
@@ -197,7 +190,7 @@ pub(crate) fn recover<D: Disk>(
             }
         }
         let room = header.segment_bytes.saturating_sub(found.offset_bytes);
-        is_far = found.current == index && room >= far_bytes(options);
+        is_unreached = found.current == index && room >= in_flight_bytes_bound(options);
     }
     tail.judge(&chain, &found, options)?;
     found.recovered.torn = tail.torn(options);
@@ -212,9 +205,9 @@ pub(crate) fn recover<D: Disk>(
     Ok(found)
 }
 
-/// With this much free space after the end of the log, no write in flight was in the next segment.
-/// Twice the size of two groups, since a head with carried state may make a write larger.
-fn far_bytes(options: &Options) -> u64 {
+/// With this much free space after the end of the log, no write in flight can have been in the next
+/// segment. This is twice the size of two groups, because carried state can enlarge a write.
+fn in_flight_bytes_bound(options: &Options) -> u64 {
     4 * options.group_bytes_max as u64
 }
 
@@ -224,10 +217,9 @@ fn quiet_bytes(options: &Options) -> u64 {
     64 * options.group_bytes_max as u64
 }
 
-/// Looks for frames after the part of a segment that was read. Reads samples, and the whole rest if
-/// one contains a frame. Frames fill a segment without gaps, so a long remainder of the log hits a
-/// sample.
-fn look_behind<D: Disk>(
+/// Searches the unread remainder of a segment for frames. Reads samples, and everything if a sample
+/// contains a frame. Frames fill a segment without gaps, so any long run of them hits a sample.
+fn sample_remainder<D: Disk>(
     disk: &mut D,
     options: &Options,
     header: &SegmentHeader,
@@ -257,7 +249,7 @@ fn is_untouched<D: Disk>(
     header: &SegmentHeader,
 ) -> Result<bool, Error> {
     let mut head = Tail::default();
-    head.search_at(disk, options, header, FIRST_FRAME, far_bytes(options))?;
+    head.search_at(disk, options, header, FIRST_FRAME, in_flight_bytes_bound(options))?;
     Ok(head.voids.is_empty())
 }
 
@@ -274,9 +266,9 @@ struct Reading {
 }
 
 impl Reading {
-    /// Processes the bytes that have arrived. Returns where reading ended if no more is needed. A
-    /// frame of which only a part has arrived cannot be told from the end of the log. So the end is
-    /// known only after many more bytes have arrived.
+    /// Processes the bytes that have arrived. Returns the offset read up to once no more data is
+    /// needed. A partially read frame looks the same as the end of the log, so the end is only
+    /// certain after many more bytes have arrived.
     fn look(
         &mut self,
         arrived: &mut Arrived<'_>,
@@ -287,11 +279,11 @@ impl Reading {
     ) -> Option<u64> {
         let (header, key) = (self.header, self.header.key());
         let end = arrived.range().end as u64;
-        let mut all_there = end == header.segment_bytes;
+        let mut is_complete = end == header.segment_bytes;
         if !self.entered {
             let continues = chain.continues_at(Window::of(arrived), FIRST_FRAME, key);
             self.entered = match self.index {
-                0 => continues || all_there,
+                0 => continues || is_complete,
                 _ => chain.known && continues && tail.missing.is_none(),
             };
             if self.entered {
@@ -312,9 +304,9 @@ impl Reading {
                 let mut behind = Tail::default();
                 behind.search(&Window::of(arrived), &header, self.at);
                 quiet = Some(behind).filter(|behind| behind.suspect.is_none());
-                all_there |= quiet.is_some();
+                is_complete |= quiet.is_some();
             }
-            if all_there {
+            if is_complete {
                 chain.keep_open_part(Window::of(arrived));
                 found.offset_bytes = self.at.next_multiple_of(BLOCK_BYTES as u64);
                 match quiet {
@@ -324,24 +316,24 @@ impl Reading {
                 arrived.release_after(self.at as usize);
             }
             chain.hand_out(arrived, self.at, found, visit);
-        } else if all_there {
+        } else if is_complete {
             let window = Window::of(arrived);
             if window.decode(FIRST_FRAME, key).is_some_and(|it| it.header.belongs_at(FIRST_FRAME)) {
-                // This head is complete, so the missing frames were before it.
+                // This segment's head is intact, so the missing frames are in an earlier segment.
                 let current = found.headers[found.current].segment;
                 tail.suspect.get_or_insert((current, found.offset_bytes, None));
             }
             tail.search(&window, &header, FIRST_FRAME);
             tail.missing.get_or_insert(self.index);
         }
-        all_there.then_some(end)
+        is_complete.then_some(end)
     }
 }
 
 /// The bytes of a segment that have arrived and were not handed out.
 #[derive(Debug)]
 struct Window<'a> {
-    /// Their position in the segment.
+    /// The offset of `bytes` in the segment.
     from: usize,
     bytes: &'a mut [u8],
 }
@@ -378,7 +370,8 @@ fn headers<D: Disk>(disk: &mut D, options: &Options) -> Result<Vec<SegmentHeader
         let read = read(disk, options, file.segment, 0, &mut block)?;
         let header = SegmentHeader::decode(&block[..read], options, file.segment)?;
         if header.segment_bytes != file.bytes {
-            // The file had its full size, synced, before it got its name.
+            // The file was synced at its full size before it was renamed, so this is not a torn
+            // write.
             return Err(Error::Corrupt {
                 file: segment::file_name(options.log, file.segment),
                 segment: file.segment,

@@ -1,21 +1,21 @@
-//! One segment file: its name, its header block, and the key that ties frames to it.
+//! Segment files: their names, the header block, and the key that ties frames to one segment.
 
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::error::Error;
 use crate::options::{Options, Owner};
 
-/// The newest format that this release reads, and the one that it writes.
+/// The format that this release writes, and the latest that it reads.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// The position of the first frame. The header has the first block for itself, so no group
-/// overwrites it.
+/// The offset of the first frame. The header has the first block to itself, so no group write
+/// touches it.
 pub const FIRST_FRAME: u64 = BLOCK_BYTES as u64;
 
 /// The first bytes of every segment.
 pub const MAGIC: [u8; 8] = *b"coredwal";
 
-/// The first block of every segment, little-endian. It is written and synced before the file gets
-/// its name. So if a file with a segment's name has no valid header, it is damaged.
+/// The first block of every segment, little-endian. It is written and synced before the file is
+/// renamed into place, so a segment file without a valid header is corrupt.
 ///
 /// ```text
 /// offset  size  field
@@ -34,34 +34,28 @@ pub const MAGIC: [u8; 8] = *b"coredwal";
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Number of the log in its directory.
     pub log: u16,
-    /// Number of the file in its log.
     pub segment: u64,
-    /// How often the log had been opened when this file was prepared.
     pub epoch: u64,
-    /// The random number from the options.
     pub salt: u64,
-    /// The owner of the log.
     pub owner: Owner,
-    /// Size of the file.
     pub segment_bytes: u64,
 }
 
 /// Ties frames to one use of one file.
 ///
-/// A recycled file is full of old frames. Segment numbers are never reused, so keys are not either,
-/// and old frames have the wrong mark and the wrong checksum.
+/// A recycled file is full of stale frames. Segment numbers are never reused, so neither are keys,
+/// and stale frames have the wrong tag and the wrong checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// Written into each frame, to recognise frames of this segment without a checksum. Not zero.
+    /// A non-zero tag in each frame, which identifies this segment's frames without computing a
+    /// checksum.
     pub mark: u32,
-    /// The start value of each frame's checksum.
+    /// The initial value of each frame's checksum.
     pub seed: u32,
 }
 
 impl Key {
-    /// The key of one use of one file.
     #[must_use]
     pub fn new(log: u16, segment: u64, epoch: u64, salt: u64) -> Key {
         let mut bytes = [0; 26];
@@ -70,8 +64,8 @@ impl Key {
         bytes[10..18].copy_from_slice(&epoch.to_le_bytes());
         bytes[18..26].copy_from_slice(&salt.to_le_bytes());
         let seed = crc32c::crc32c(&bytes);
-        // Another function of the same bytes, independent of `seed`: if the mark were computed from
-        // the seed, equal seeds would give equal marks.
+        // The tag uses a different hash (FNV-1a), so that a collision of seeds does not imply a
+        // collision of tags.
         let mark = bytes.iter().fold(0x811c_9dc5_u32, |mark, byte| {
             (mark ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
         });
@@ -80,7 +74,6 @@ impl Key {
 }
 
 impl SegmentHeader {
-    /// The header of a new segment.
     #[must_use]
     pub fn new(options: &Options, segment: u64, segment_bytes: u64, epoch: u64) -> SegmentHeader {
         SegmentHeader {
@@ -93,13 +86,11 @@ impl SegmentHeader {
         }
     }
 
-    /// The key of the frames in this segment.
     #[must_use]
     pub fn key(&self) -> Key {
         Key::new(self.log, self.segment, self.epoch, self.salt)
     }
 
-    /// The header as one block.
     #[must_use]
     pub fn encode(&self) -> Buffer {
         let mut block = Buffer::zeroed(BLOCK_BYTES);
@@ -121,7 +112,7 @@ impl SegmentHeader {
         block
     }
 
-    /// Decodes and checks the header of the file that is named as segment `segment` of the log.
+    /// Decodes and validates the header of the file whose name says that it is `segment`.
     ///
     /// # Errors
     /// - [`Error::Corrupt`] if the bytes are not a valid header, or that of another segment.
@@ -163,7 +154,6 @@ impl SegmentHeader {
     }
 }
 
-/// The name of a segment file in its directory.
 #[must_use]
 pub fn file_name(log: u16, segment: u64) -> String {
     name(log, segment, "wal")
@@ -189,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_of_others_are_refused_by_name() {
+    fn foreign_headers_are_rejected_with_a_specific_error() {
         let options = Options::default();
         let header = SegmentHeader::new(&options, 5, 1 << 20, 2);
         let block = header.encode();
@@ -218,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_back_and_others_ignored() {
+    fn file_names_round_trip_and_foreign_ones_are_ignored() {
         assert_eq!(parse_name(&file_name(3, 17)), Some((3, 17, "wal")));
         assert_eq!(parse_name("00003-000000000017.spare"), Some((3, 17, "spare")));
         for foreign in ["", "lost+found", "3-17.wal", "00003-000000000017", "x-y.wal"] {

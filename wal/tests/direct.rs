@@ -1,5 +1,5 @@
-//! The log on real files: records survive restarts, files are created and recycled in the
-//! background, and files or systems that cannot be used are refused with a clear error.
+//! Tests the log on real files: records survive restarts, segments are created and recycled in the
+//! background, and unusable files or systems are rejected with a clear error.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,12 +16,12 @@ use cored_wal::disk::direct::{DirectDisk, Directory, Medium, Way};
 use cored_wal::{Error, Log, Options, Recovered};
 use tempfile::TempDir;
 
-/// A directory on the file system of the build: the usual temporary directory may be in memory.
+/// A directory on the build's file system, since the usual temporary directory may be a tmpfs.
 fn scratch() -> TempDir {
     TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory for the test")
 }
 
-/// Tests that must pass for both ways of writing.
+/// Runs each test with both I/O backends.
 macro_rules! in_both_ways {
     ($($test:ident)*) => {
         mod ring {
@@ -43,28 +43,28 @@ macro_rules! in_both_ways {
 
 in_both_ways! {
     records_survive_many_segments_and_reopening
-    waiting_ends_with_the_write_and_does_not_begin_without_one
+    wait_returns_on_completion_or_immediately_when_idle
     a_directory_belongs_to_one_process
-    only_the_owner_reads_it
+    files_are_readable_only_by_their_owner
     logs_share_a_directory_and_are_found_again
-    retired_segments_are_used_again_and_few_are_kept
-    more_retired_segments_than_spares_are_removed
+    retired_segments_are_reused_and_few_are_kept
+    retired_segments_beyond_the_spare_limit_are_removed
     spares_that_are_too_small_are_removed
     a_log_that_has_become_idle_keeps_no_spares
-    removed_files_release_their_blocks_in_small_parts
+    removed_files_free_their_blocks_in_small_chunks
     a_new_segment_does_not_wait_for_removed_files
-    on_a_full_disk_files_are_removed_at_once
-    remains_of_an_unfinished_preparation_are_removed
-    the_eventfd_tells_of_a_completion
+    on_a_full_disk_files_are_removed_immediately
+    leftovers_of_an_interrupted_preparation_are_removed
+    the_eventfd_signals_completions
     a_log_opened_on_one_thread_runs_on_another
-    a_file_that_was_cut_is_refused_by_name
-    a_log_may_be_in_memory
+    a_truncated_file_is_rejected_with_its_name
+    a_log_works_on_tmpfs
     child_that_appends_until_it_is_killed
-    what_a_killed_process_reported_is_there
+    acknowledged_records_survive_sigkill
 }
 
-/// Whether io_uring is available. If not, reports that on stderr directly, since the test harness
-/// hides what tests print.
+/// Whether io_uring is available. If not, says so directly on stderr, bypassing the test harness's
+/// output capture.
 fn may_use_io_uring() -> bool {
     let mut parameters = [0_u8; 120];
     // SAFETY: the kernel reads and fills the 120 bytes of `io_uring_params`.
@@ -110,7 +110,7 @@ fn names(directory: &Directory) -> Vec<String> {
     names
 }
 
-/// Waits until all background operations have ended, and calls `look` after each step.
+/// Waits for all background operations to complete, calling `look` after each step.
 fn wait_until_idle(log: &mut Log<DirectDisk>, mut look: impl FnMut()) {
     while log.is_busy() {
         log.wait(Duration::from_secs(60)).unwrap();
@@ -141,11 +141,12 @@ fn records_survive_many_segments_and_reopening(way: Way) {
     assert!(names(&directory).len() > 20, "too few segments");
 }
 
-fn waiting_ends_with_the_write_and_does_not_begin_without_one(way: Way) {
+fn wait_returns_on_completion_or_immediately_when_idle(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
-    // Opening starts to prepare segments. Let that end, so that the waits below see only the write.
+    // Let the segment preparation started by `open` finish, so that the waits below see only the
+    // write.
     wait_until_idle(&mut log, || {});
     log.wait(Duration::from_secs(3600)).unwrap();
     let last = log.append(0, 1, &[b"alone"]);
@@ -172,7 +173,7 @@ fn a_directory_belongs_to_one_process(way: Way) {
     Directory::open(&path).expect("free again");
 }
 
-fn only_the_owner_reads_it(way: Way) {
+fn files_are_readable_only_by_their_owner(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("deep/wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -207,7 +208,7 @@ fn logs_share_a_directory_and_are_found_again(way: Way) {
     assert!(directory.path().join("somebody's").exists(), "a foreign file was removed");
 }
 
-fn retired_segments_are_used_again_and_few_are_kept(way: Way) {
+fn retired_segments_are_reused_and_few_are_kept(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -272,7 +273,7 @@ fn a_log_that_has_become_idle_keeps_no_spares(way: Way) {
     log.close().unwrap();
 }
 
-fn more_retired_segments_than_spares_are_removed(way: Way) {
+fn retired_segments_beyond_the_spare_limit_are_removed(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -291,7 +292,8 @@ fn more_retired_segments_than_spares_are_removed(way: Way) {
     log.close().unwrap();
 }
 
-/// A log whose segments are so large that releasing one takes many steps, near the end of the 17th.
+/// A log near the end of its 17th segment, with segments large enough that freeing one takes many
+/// steps.
 fn with_large_segments(directory: &Arc<Directory>, way: Way) -> Log<DirectDisk> {
     let large = Options { segment_bytes: 8 << 20, group_bytes_max: 4 << 20, ..small() };
     let (mut log, ..) = open(directory, way, &large);
@@ -302,7 +304,7 @@ fn with_large_segments(directory: &Arc<Directory>, way: Way) -> Log<DirectDisk> 
     log
 }
 
-/// For each removed file that still exists: its bytes on the disk and its length.
+/// The allocated bytes and the length of each file that is being removed.
 fn removed_files(directory: &Directory) -> Vec<(u64, u64)> {
     let names = names(directory).into_iter().filter(|name| name.ends_with(".new"));
     let found = names.filter_map(|name| fs::metadata(directory.path().join(name)).ok());
@@ -310,7 +312,7 @@ fn removed_files(directory: &Directory) -> Vec<(u64, u64)> {
     sizes.filter(|(_, len)| *len == 8 << 20).collect()
 }
 
-fn removed_files_release_their_blocks_in_small_parts(way: Way) {
+fn removed_files_free_their_blocks_in_small_chunks(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -343,7 +345,7 @@ fn a_new_segment_does_not_wait_for_removed_files(way: Way) {
     log.close().unwrap();
 }
 
-fn on_a_full_disk_files_are_removed_at_once(way: Way) {
+fn on_a_full_disk_files_are_removed_immediately(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -360,7 +362,7 @@ fn on_a_full_disk_files_are_removed_at_once(way: Way) {
     log.close().unwrap();
 }
 
-fn remains_of_an_unfinished_preparation_are_removed(way: Way) {
+fn leftovers_of_an_interrupted_preparation_are_removed(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -380,7 +382,7 @@ fn remains_of_an_unfinished_preparation_are_removed(way: Way) {
     log.close().unwrap();
 }
 
-fn the_eventfd_tells_of_a_completion(way: Way) {
+fn the_eventfd_signals_completions(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -413,7 +415,7 @@ fn a_log_opened_on_one_thread_runs_on_another(way: Way) {
                 log.append(0, 1, &[&[1; 6000]]);
                 log.submit().unwrap();
             }
-            // Writes and a preparation are in flight when this thread ends.
+            // Writes and a preparation are still in flight when this thread exits.
             log
         });
         let mut log = opened.join().unwrap();
@@ -425,7 +427,7 @@ fn a_log_opened_on_one_thread_runs_on_another(way: Way) {
     }
 }
 
-fn a_file_that_was_cut_is_refused_by_name(way: Way) {
+fn a_truncated_file_is_rejected_with_its_name(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -447,7 +449,7 @@ fn a_file_that_was_cut_is_refused_by_name(way: Way) {
 }
 
 #[test]
-fn a_directory_that_can_not_be_made_is_named() {
+fn failing_to_create_the_directory_reports_its_path() {
     let scratch = scratch();
     let file = scratch.path().join("file");
     fs::write(&file, b"in the way").unwrap();
@@ -455,8 +457,8 @@ fn a_directory_that_can_not_be_made_is_named() {
     assert!(error.to_string().contains("file/wal"), "{error}");
 }
 
-/// Makes a system call fail with `errno` in the calling thread, until the thread ends. If `flags`
-/// is not zero, only calls with any of these bits in the third argument fail.
+/// Installs a seccomp filter that makes a system call fail with `errno` on the calling thread. If
+/// `flags` is non-zero, only calls with one of these bits in the third argument fail.
 fn forbid(call: i64, flags: u32, errno: i32) {
     let step = |code: u32, jump: u8, value: u32| libc::sock_filter {
         code: code as u16,
@@ -475,7 +477,7 @@ fn forbid(call: i64, flags: u32, errno: i32) {
         step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    // SAFETY: both calls change only the calling thread; the program outlives the call.
+    // SAFETY: both calls affect only the calling thread, and the filter outlives the call.
     unsafe {
         assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), 0);
         let mode = libc::SECCOMP_MODE_FILTER;
@@ -484,7 +486,7 @@ fn forbid(call: i64, flags: u32, errno: i32) {
 }
 
 #[test]
-fn missing_system_functions_are_named() {
+fn unavailable_system_calls_are_named_in_the_error() {
     for (way, call, errno, words) in [
         (Way::Ring, libc::SYS_io_uring_setup, libc::ENOSYS, "io_uring (this kernel has none)"),
         (Way::Ring, libc::SYS_io_uring_setup, libc::EPERM, "io_uring (forbidden"),
@@ -506,22 +508,22 @@ fn missing_system_functions_are_named() {
 }
 
 #[test]
-fn a_file_system_may_lack_direct_writes_or_a_flag_for_durable_ones() {
+fn the_log_works_without_o_direct_or_rwf_dsync() {
     let direct = libc::O_DIRECT as u32;
     for (call, flags, errno, medium) in [
         (libc::SYS_fcntl, direct, libc::EINVAL, Medium::Buffered),
         (libc::SYS_pwritev2, 0, libc::EOPNOTSUPP, Medium::Direct),
     ] {
         let scratch = scratch();
-        let lives = move || {
+        let run = move || {
             forbid(call, flags, errno);
             assert_eq!(write_and_reopen(scratch.path(), Way::Threads), medium);
         };
-        thread::spawn(lives).join().unwrap();
+        thread::spawn(run).join().unwrap();
     }
 }
 
-fn a_log_may_be_in_memory(way: Way) {
+fn a_log_works_on_tmpfs(way: Way) {
     let scratch = TempDir::new_in("/dev/shm").expect("a directory in memory");
     assert_eq!(write_and_reopen(scratch.path(), way), Medium::Memory);
 }
@@ -545,8 +547,8 @@ fn write_and_reopen(path: &Path, way: Way) -> Medium {
 
 const CHILD: &str = "CORED_WAL_TEST_DIRECTORY";
 
-/// Not a test, but the process that the next test kills: it appends for ever and prints what is
-/// durable.
+/// Not a test, but the child process that the next test kills. It appends forever and prints the
+/// durable sequence.
 fn child_that_appends_until_it_is_killed(way: Way) {
     let Ok(path) = std::env::var(CHILD) else { return };
     let directory = Directory::open(path).unwrap();
@@ -564,7 +566,7 @@ fn child_that_appends_until_it_is_killed(way: Way) {
     }
 }
 
-fn what_a_killed_process_reported_is_there(way: Way) {
+fn acknowledged_records_survive_sigkill(way: Way) {
     let scratch = scratch();
     let path = scratch.path().join("wal");
     let child = match way {
@@ -583,11 +585,11 @@ fn what_a_killed_process_reported_is_there(way: Way) {
         let mut durable = lines.map_while(Result::ok).filter_map(|line| {
             line.strip_prefix("durable ").map(|number| number.parse::<u64>().unwrap())
         });
-        let told = durable.by_ref().take(round * 3).last();
-        reported = told.expect("the child reports").max(reported);
+        let last_reported = durable.by_ref().take(round * 3).last();
+        reported = last_reported.expect("the child reports").max(reported);
         child.kill().unwrap();
         child.wait().unwrap();
-        let directory = Directory::open(&path).expect("the lock died with the process");
+        let directory = Directory::open(&path).expect("the lock is released on exit");
         let (log, recovered, records) = open(&directory, way, &small());
         assert!(recovered.newest.0 >= reported, "round {round}");
         assert_eq!(records.len() as u64, recovered.records);

@@ -1,14 +1,14 @@
-//! The files of a log on a real disk, written with `O_DIRECT` if the file system supports it, by an
-//! io_uring ring or by threads.
+//! A log's files on a real disk. I/O goes through io_uring or a thread pool, with `O_DIRECT` if the
+//! file system supports it.
 //!
-//! Group writes use `RWF_DSYNC`, so a write that has ended is durable. Filling with zeros does not;
-//! one fsync at the end is enough. Background jobs (see `job.rs`) run one at a time, beside the
-//! group writes. Removed files release their blocks when no other job waits.
+//! Group writes use `RWF_DSYNC`, so a completed write is durable. Zero-filling does not, since one
+//! final fsync is enough. Background jobs (see `job.rs`) run one at a time, concurrently with group
+//! writes. Removed files free their blocks when no other job is queued.
 //!
 //! **A killed process may still write.** Its last requests can reach the device after the next
-//! process has read the log. So each segment is locked through the same open file as the writes.
-//! The kernel keeps that file open until they have ended, and [`Disk::list`] waits for the lock of
-//! each segment before anything is read.
+//! process has read the log. Each segment is therefore locked through the same open file
+//! description that the writes use. The kernel keeps that open until the writes complete, and
+//! [`Disk::list`] acquires every segment's lock before anything is read.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -39,42 +39,40 @@ use ring::Ring;
 use spares::Spares;
 use threads::Threads;
 
-/// The maximum number of removed files whose blocks are released later. With more, the space would
-/// be released too late.
+/// The maximum number of removed files waiting to have their blocks freed. A higher limit would
+/// hold on to the space for too long.
 const DEFERRED_MAX: usize = 16;
 
-/// Reads at the start: how many run in parallel, and their size.
+/// Concurrency and size of the reads during recovery.
 const READS_MAX: usize = 8;
 const READ_BYTES: usize = 1 << 20;
 
-/// Id of the operation of a background job. Ids of writes start at 1.
+/// The operation ID of the background job. Write IDs start at 1.
 const JOB: u64 = 0;
 
-/// How a log's files are written.
+/// The I/O backend that a log uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Through an io_uring ring.
     Ring,
-    /// By threads with plain system calls, if io_uring is missing or forbidden.
+    /// A thread pool making blocking system calls, for when io_uring is missing or forbidden.
     Threads,
 }
 
-/// The storage of a log's files.
+/// The kind of storage that holds a log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Medium {
-    /// A disk, without the page cache.
+    /// A disk, bypassing the page cache.
     Direct,
-    /// A disk, through the page cache, since the file system does not support `O_DIRECT`: slower,
-    /// but as safe.
+    /// A disk whose file system does not support `O_DIRECT`. Slower, but equally safe.
     Buffered,
-    /// Memory: all data is lost when the machine stops.
+    /// A file system in memory. All data is lost when the machine shuts down.
     Memory,
 }
 
 /// The files of one log in a [`Directory`].
 ///
-/// It may be opened on one thread and used on another. Dropping it blocks until its operations have
-/// ended.
+/// It may be opened on one thread and used on another. Dropping it blocks until all operations in
+/// flight complete.
 pub struct DirectDisk {
     directory: Arc<Directory>,
     log: u16,
@@ -87,16 +85,17 @@ pub struct DirectDisk {
     writes_started: u64,
     jobs: VecDeque<Job>,
     running: Option<RunningJob>,
-    /// Removed files whose blocks are released when no other job waits.
+    /// Removed files whose blocks are freed when no other job is queued.
     deferred: VecDeque<RunningJob>,
-    /// Release blocks at once: the disk is full, or the log is being closed.
+    /// Free blocks immediately, because the disk is full or the log is closing.
     releases_now: bool,
-    /// A segment could not be created for lack of space or descriptors: first release the blocks of
-    /// removed files, at once, which also closes them.
+    /// Creating a segment failed for lack of space or descriptors. Before the retry, the deferred
+    /// files are freed immediately, which also closes them.
     out_of_space: bool,
-    /// A job failed, so no further job starts: a gap between segments would look like damage.
+    /// Set after a job fails. No further job may start, because a gap between segments would look
+    /// like corruption.
     jobs_stopped: bool,
-    /// Syncs the directory, so that the names that were found are durable.
+    /// The thread that syncs the directory entries found at startup.
     names_sync: Option<JoinHandle<io::Result<()>>>,
 }
 
@@ -113,11 +112,10 @@ struct Write {
 }
 
 impl DirectDisk {
-    /// The disk of log `log` in `directory`. Creates a probe file and removes it again.
+    /// Opens the disk for `log` in `directory`, testing it with a temporary probe file.
     ///
-    /// # Errors
-    /// [`Error::Unsupported`] if io_uring is wanted and missing or forbidden, or if the file system
-    /// does not support durable writes; [`Error::Io`] for anything else.
+    /// Fails with [`Error::Unsupported`] if io_uring is requested but unavailable, or if the file
+    /// system does not support durable writes.
     pub fn open(directory: &Arc<Directory>, log: u16, way: Way) -> Result<DirectDisk, Error> {
         let failed = |error| Error::io("start threads for", directory.name(), 0, error);
         let backend: Box<dyn Backend> = match way {
@@ -147,14 +145,13 @@ impl DirectDisk {
         Ok(disk)
     }
 
-    /// The storage of this log.
     #[must_use]
     pub fn medium(&self) -> Medium {
         self.medium
     }
 
-    /// Tries one durable write, so that a file system that does not support it is reported now and
-    /// not at the first commit. A full disk is accepted: the existing files may be enough.
+    /// Tries one durable write, so that an unsupported file system is reported now rather than at
+    /// the first commit. A full disk passes, since the existing files may be enough.
     fn probe(&mut self) -> Result<(), Error> {
         let name = self.name(0, "new");
         let removed = self.directory.remove(&name);
@@ -178,7 +175,7 @@ impl DirectDisk {
         let removed = self.directory.remove(&name);
         let written = ended.and_then(|completion| match completion {
             Some(Completion::Written { result, .. }) => result.map(drop),
-            _ => unreachable!("only a write was asked for"),
+            _ => unreachable!("only a write was started"),
         });
         if !written.as_ref().is_err_and(is_full) {
             written.map_err(|error| self.refused("a durable write", error))?;
@@ -209,18 +206,18 @@ impl DirectDisk {
         let (file, start) = (self.fd(segment)?, buffer.as_ptr());
         let operation = Operation::Write { file, offset_bytes, start, bytes, durable: true };
         self.writes.insert(id, Write { token, operation, buffer });
-        // SAFETY: the buffer stays in `writes` and its file in `files` until the completion was
-        // received: a segment is retired only when its writes have ended. For the end of `self`,
-        // see `drop`.
+        // SAFETY: the buffer stays in `writes` and its file in `files` until the completion is
+        // received, because a segment is retired only after its writes complete. `drop` waits for
+        // operations in flight.
         unsafe { self.backend.start(id, operation) }
     }
 
-    /// Takes one completion of the backend. Returns it if it concerns the log.
+    /// Processes backend completions until one has to be reported to the log.
     fn reap_one(&mut self, wait: bool) -> io::Result<Option<Completion>> {
         while let Some((id, result)) = self.backend.next(wait)? {
             let cancelled = result.as_ref().is_err_and(is_cancelled);
             if id == JOB {
-                if let Some(completion) = self.job_ended(result, cancelled)? {
+                if let Some(completion) = self.on_job_step_completed(result, cancelled)? {
                     return Ok(Some(completion));
                 }
                 continue;
@@ -230,7 +227,7 @@ impl DirectDisk {
                 unsafe { self.backend.start(id, self.writes[&id].operation) }?;
                 continue;
             }
-            let write = self.writes.remove(&id).expect("each write ends once");
+            let write = self.writes.remove(&id).expect("each write completes once");
             return Ok(Some(Completion::Written {
                 token: write.token,
                 buffer: write.buffer,
@@ -260,8 +257,8 @@ impl DirectDisk {
         self.continue_job()
     }
 
-    /// Starts the next step of the running job, or defers the job if the step can wait and another
-    /// job waits.
+    /// Starts the running job's next step, or defers the job if that step can wait and another job
+    /// is queued.
     fn continue_job(&mut self) -> io::Result<()> {
         let Some(running) = &mut self.running else {
             return Ok(());
@@ -299,12 +296,12 @@ impl DirectDisk {
     fn start_step(&mut self) -> io::Result<()> {
         let running = self.running.as_ref().expect("a job is running");
         let operation = running.operation(self.directory.fd());
-        // SAFETY: the operation points into `running`, which is kept until the completion was
-        // received. For the end of `self`, see `drop`.
+        // SAFETY: the operation points into `running`, which is kept until the completion is
+        // received. `drop` waits for operations in flight.
         unsafe { self.backend.start(JOB, operation) }
     }
 
-    fn job_ended(
+    fn on_job_step_completed(
         &mut self,
         result: io::Result<usize>,
         cancelled: bool,
@@ -319,8 +316,8 @@ impl DirectDisk {
             Ok(false) => Ok(()),
             Err(error) => Err(error),
         };
-        let lacks = result.as_ref().is_err_and(is_temporary);
-        if lacks && running.is_prepare() && !self.deferred.is_empty() {
+        let is_retryable = result.as_ref().is_err_and(is_temporary);
+        if is_retryable && running.is_prepare() && !self.deferred.is_empty() {
             self.out_of_space = true;
             self.jobs.push_front(running.restart());
             return self.start_jobs().map(|()| None);
@@ -354,8 +351,8 @@ impl DirectDisk {
     }
 
     /// Reads up to `bytes` of a segment, from `offset_bytes`, into the memory at `start`. Calls
-    /// `arrived` with the number of bytes read so far whenever it has grown, until it returns
-    /// `false`. Several reads run in parallel, so that the device is never idle.
+    /// `arrived` with the length of the contiguous prefix read so far whenever it grows, until that
+    /// returns `false`. Keeps several reads in flight so that the device is never idle.
     ///
     /// # Safety
     /// Until this returns, only this function writes to the memory. Bytes that were reported to
@@ -368,26 +365,26 @@ impl DirectDisk {
         bytes: usize,
         arrived: &mut dyn FnMut(usize) -> bool,
     ) -> io::Result<usize> {
-        assert_eq!(self.backend.under_way(), 0, "reading is for the start");
+        assert_eq!(self.backend.under_way(), 0, "reads happen only during recovery");
         let file = self.fd(segment)?;
-        let (mut asked, mut end, mut failed) = (0, bytes, None);
-        // Which of the parts after `upto` have arrived.
+        let (mut requested, mut end, mut failed) = (0, bytes, None);
+        // `parts` records which of the reads after `upto` have completed.
         let (mut upto, mut parts) = (0, VecDeque::new());
         loop {
-            while asked < end && failed.is_none() && self.backend.under_way() < READS_MAX {
-                let part = READ_BYTES.min(end - asked);
+            while requested < end && failed.is_none() && self.backend.under_way() < READS_MAX {
+                let part = READ_BYTES.min(end - requested);
                 let read = Operation::Read {
                     file,
-                    offset_bytes: offset_bytes + asked as u64,
-                    start: start.wrapping_add(asked),
+                    offset_bytes: offset_bytes + requested as u64,
+                    start: start.wrapping_add(requested),
                     bytes: part as u32,
                 };
-                // SAFETY: the caller provides the range, parts do not overlap, and this loop
-                // receives every completion before it ends.
-                if let Err(error) = unsafe { self.backend.start(asked as u64, read) } {
+                // SAFETY: the caller provides the range, the reads do not overlap, and this loop
+                // collects every completion before it exits.
+                if let Err(error) = unsafe { self.backend.start(requested as u64, read) } {
                     failed = Some(error);
                 }
-                asked += part;
+                requested += part;
                 parts.push_back(false);
             }
             let next = self.backend.next(true);
@@ -408,7 +405,7 @@ impl DirectDisk {
                 upto += READ_BYTES;
             }
             if upto.min(end) > before.min(end) && failed.is_none() && !arrived(upto.min(end)) {
-                // Reads in flight must still end.
+                // Start no more reads, but drain those in flight.
                 end = upto.min(end);
             }
         }
@@ -418,7 +415,7 @@ impl DirectDisk {
         }
     }
 
-    /// Waits until the names that `list` found are durable.
+    /// Waits until the directory entries that `list` found are durable.
     fn sync_names(&mut self) -> io::Result<()> {
         let Some(sync) = self.names_sync.take() else { return Ok(()) };
         let ended = sync.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")));
@@ -426,11 +423,11 @@ impl DirectDisk {
         ended.map_err(|error| io::Error::new(error.kind(), format!("sync {name}: {error}")))
     }
 
-    /// Opens a file of an earlier process, after the last request of that process has ended.
+    /// Opens a file left by a previous process, waiting for that process's I/O to complete.
     fn adopt(&self, name: &str) -> io::Result<SegmentHandle> {
         let file = self.directory.open_file(name, false)?;
         if directory::lock(file.as_raw_fd(), libc::LOCK_NB).is_err() {
-            tracing::info!(name, "waits until the disk has ended the writes of a killed process");
+            tracing::info!(name, "waiting for the writes of a killed process to complete");
             directory::lock(file.as_raw_fd(), 0)?;
         }
         if !directory::make_direct(file.as_raw_fd()) {
@@ -468,8 +465,8 @@ impl Disk for DirectDisk {
             };
             result.map_err(|error| named(&name, error))?;
         }
-        // The last process may have created or removed names that are not durable yet. Syncing them
-        // needs a commit of the file system; reading can start meanwhile.
+        // The previous process may have left directory changes that are not durable. Syncing them
+        // takes a journal commit, so do it concurrently with reading.
         let directory = Arc::clone(&self.directory);
         self.names_sync = Some(std::thread::Builder::new().spawn(move || directory.sync())?);
         if self.files.is_empty() {
@@ -485,7 +482,8 @@ impl Disk for DirectDisk {
         // Direct reads need whole blocks. The capacity of a buffer is a multiple of a block.
         let rounded = wanted.next_multiple_of(BLOCK_BYTES);
         let start = buffer.as_mut_ptr();
-        // SAFETY: the range is in the buffer's capacity, and the buffer is borrowed until this returns.
+        // SAFETY: the range is in the buffer's capacity, and the buffer is borrowed until this
+        // returns.
         let read = unsafe { self.read_into(segment, offset_bytes, start, rounded, &mut |_| true) }?;
         Ok(read.min(wanted))
     }
@@ -499,8 +497,8 @@ impl Disk for DirectDisk {
         // If `look` panics, the kernel may still write to this memory, so it must not be freed.
         let mut area = ManuallyDrop::new(area);
         let (start, capacity) = (area.target(0), area.capacity());
-        // SAFETY: the range belongs to the area, of which nothing was handed out, and the area
-        // lives until all reads have ended. Bytes that have arrived are not written again.
+        // SAFETY: the range lies within the area, nothing of which has been handed out, and the
+        // area outlives all reads. Bytes that have arrived are not written again.
         let read = unsafe {
             self.read_into(segment, 0, start, capacity, &mut |upto| look(&mut area.arrived(upto)))
         };
@@ -511,7 +509,7 @@ impl Disk for DirectDisk {
     fn sync(&mut self, segment: u64) -> io::Result<()> {
         self.sync_names()?;
         let fd = self.fd(segment)?;
-        // SAFETY: the call uses no memory of ours.
+        // SAFETY: the call takes no pointers.
         match unsafe { libc::fdatasync(fd) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -520,9 +518,9 @@ impl Disk for DirectDisk {
 
     fn prepare(&mut self, segment: u64, bytes: u64, header: Buffer) -> io::Result<()> {
         self.jobs.push_back(Job::Prepare { segment, bytes, header });
-        // The size of segments seldom changes, so a spare of another size is not needed soon.
-        let unfit = self.spares.files.extract_if(.., |spare| spare.bytes != bytes);
-        self.jobs.extend(unfit.map(|spare| Job::Discard { spare }));
+        // The segment size rarely changes, so a spare of another size will not be needed soon.
+        let wrong_size = self.spares.files.extract_if(.., |spare| spare.bytes != bytes);
+        self.jobs.extend(wrong_size.map(|spare| Job::Discard { spare }));
         self.start_jobs()
     }
 
@@ -533,7 +531,7 @@ impl Disk for DirectDisk {
 
     fn keep_spares(&mut self, keep: bool) -> io::Result<()> {
         self.keeps_spares = keep;
-        // The disk is full: others need the space at once.
+        // `keep` is false when the disk is full, so the space is needed immediately.
         self.releases_now = !keep;
         if !keep {
             self.jobs.extend(self.spares.files.drain(..).map(|spare| Job::Discard { spare }));
@@ -586,7 +584,7 @@ impl Drop for DirectDisk {
         while self.backend.under_way() > 0 {
             if let Ok(Some((id, result))) = self.backend.next(true) {
                 match self.running.as_mut().filter(|_| id == JOB) {
-                    // Takes a file that was just opened, so that it is closed.
+                    // If the step opened a file, take ownership so that it gets closed.
                     Some(running) => drop(running.advance(result)),
                     None => drop(self.writes.remove(&id)),
                 }
@@ -606,15 +604,16 @@ impl std::fmt::Debug for DirectDisk {
     }
 }
 
-/// The kernel cancels a request when the thread that started it ends. It is then started again.
+/// The kernel cancels a request when the thread that submitted it exits. Such requests are
+/// resubmitted.
 fn is_cancelled(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ECANCELED | libc::EINTR))
 }
 
-/// The kernel may still write into a buffer that the caller is about to free, and does not report
-/// when it has finished. Even unwinding would be unsafe.
+/// Aborts the process. The kernel may still write into a buffer that the caller is about to free,
+/// and there is no way to learn when it is done, so even unwinding would be unsound.
 fn abort_reading(error: &io::Error) -> ! {
-    let message = format!("the ring of a log does not answer while reads are under way: {error}\n");
+    let message = format!("the WAL's io_uring failed with reads in flight: {error}\n");
     last_words(&[message.as_bytes()]);
     std::process::abort();
 }

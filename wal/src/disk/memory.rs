@@ -1,5 +1,5 @@
-//! A simulated disk in memory. Depending on a seed, it tears, reorders, drops and misdirects
-//! writes, and fails. The same calls with the same seed give the same bytes.
+//! A simulated in-memory disk that can tear, reorder, drop, misdirect and fail writes. It is
+//! deterministic: the same calls with the same seed produce the same bytes.
 //!
 //! Clones of a handle share one disk, so a test can keep one while a log uses another.
 //! [`MemoryDisk::crash`] returns a copy of the disk as it would be after a crash at this moment.
@@ -26,21 +26,21 @@ use image::{Image, SECTOR_BYTES};
 /// Retired files kept for reuse, with their old content.
 const SPARES_MAX: usize = 2;
 
-/// When operations end.
+/// When operations complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// An operation ends in the call that starts it.
+    /// An operation completes within the call that starts it.
     AtOnce,
-    /// An operation ends when [`MemoryDisk::finish`] is called, or when the log waits for a
-    /// completion. The seed then selects the operation.
+    /// An operation completes when [`MemoryDisk::finish`] is called, or when the log blocks on a
+    /// completion, in which case the seed picks the operation.
     Stepwise,
 }
 
-/// What ends: the machine or the process.
+/// The kind of crash to simulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// Power is lost. Each sector that is not durable yet, also of writes in flight, is written or
-    /// lost.
+    /// Power loss. Each sector that is not yet durable, including those of writes in flight, is
+    /// either written or lost.
     Power,
     /// The process is killed. Its last writes may be readable, but are not durable until they are
     /// synced.
@@ -50,25 +50,17 @@ pub enum Crash {
 /// An operation in flight, see [`MemoryDisk::under_way`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnderWay {
-    /// A write.
     Write {
         /// As given to [`Disk::write`].
         token: u64,
-        /// The segment.
         segment: u64,
-        /// The offset in the segment.
         offset_bytes: u64,
-        /// The length.
         bytes: usize,
     },
-    /// A segment is being created.
     Prepare {
-        /// The segment.
         segment: u64,
     },
-    /// A segment is being removed.
     Retire {
-        /// The segment.
         segment: u64,
     },
 }
@@ -88,7 +80,7 @@ struct State {
     keeps_spares: bool,
     under_way: Vec<PendingRequest>,
     done: VecDeque<Completion>,
-    /// A preparation or retirement failed, so later ones are not carried out.
+    /// Set after a `prepare` or `retire` fails; later ones are skipped.
     jobs_stopped: bool,
     /// Number of operations started so far.
     operations: u64,
@@ -111,7 +103,7 @@ enum Request {
 }
 
 impl MemoryDisk {
-    /// An empty disk without faults. Operations end in the call that starts them.
+    /// An empty, fault-free disk whose operations complete immediately.
     #[must_use]
     pub fn new(seed: u64) -> MemoryDisk {
         MemoryDisk::from_state(State {
@@ -134,12 +126,12 @@ impl MemoryDisk {
         MemoryDisk { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Sets when operations end that start from now on.
+    /// Sets the pace for subsequent operations.
     pub fn set_pace(&self, pace: Pace) {
         self.lock().pace = pace;
     }
 
-    /// Sets how often operations fail that start from now on.
+    /// Sets the fault probabilities for subsequent operations.
     pub fn set_odds(&self, odds: Odds) {
         self.lock().odds = odds;
     }
@@ -149,8 +141,8 @@ impl MemoryDisk {
         self.lock().capacity_bytes = capacity_bytes;
     }
 
-    /// Injects a fault into the operation with this number. The next operation has the number that
-    /// [`MemoryDisk::operations`] returns now.
+    /// Injects a fault into the operation with this index. [`MemoryDisk::operations`] returns the
+    /// index of the next operation.
     pub fn plan(&self, operation: u64, fault: Fault) {
         self.lock().planned.insert(operation, fault);
     }
@@ -161,7 +153,7 @@ impl MemoryDisk {
         self.lock().operations
     }
 
-    /// The operations that may end next: all writes, and the oldest of the other operations.
+    /// The operations that may complete next: all writes, and the oldest background job.
     #[must_use]
     pub fn under_way(&self) -> Vec<UnderWay> {
         let state = self.lock();
@@ -169,8 +161,8 @@ impl MemoryDisk {
         choices.iter().map(|&index| state.under_way[index].request.tell()).collect()
     }
 
-    /// Ends the operation at this index of [`MemoryDisk::under_way`]. Returns whether there was
-    /// one.
+    /// Completes the operation at this index of [`MemoryDisk::under_way`]. Returns whether there
+    /// was one.
     pub fn finish(&self, place: usize) -> bool {
         let mut state = self.lock();
         let index = state.choices().get(place).copied();
@@ -180,7 +172,7 @@ impl MemoryDisk {
         })
     }
 
-    /// Ends all operations in flight, in the order in which they were started.
+    /// Completes all operations in flight, oldest first.
     pub fn finish_all(&self) {
         while self.finish(0) {}
     }
@@ -199,7 +191,7 @@ impl MemoryDisk {
         MemoryDisk::from_state(state.crash(how))
     }
 
-    /// The numbers of its segments, ascending.
+    /// The segment numbers, in ascending order.
     #[must_use]
     pub fn segments(&self) -> Vec<u64> {
         self.lock().files.keys().copied().collect()
@@ -217,12 +209,11 @@ impl MemoryDisk {
         bytes
     }
 
-    /// Damages a segment: `change` may alter its bytes and its length.
+    /// Corrupts a segment: `change` may alter its bytes and its length.
     pub fn edit(&self, segment: u64, change: impl FnOnce(&mut Vec<u8>)) {
         self.lock().files.entry(segment).or_default().edit(change);
     }
 
-    /// Deletes a segment.
     pub fn remove(&self, segment: u64) {
         self.lock().files.remove(&segment);
     }
@@ -233,7 +224,7 @@ impl MemoryDisk {
 }
 
 impl State {
-    /// Counts an operation and returns the fault that it will have.
+    /// Counts an operation and decides which fault, if any, to inject.
     fn begin(&mut self) -> Result<Option<Fault>, io::Error> {
         let planned = self.planned.remove(&self.operations);
         self.operations += 1;
@@ -244,7 +235,7 @@ impl State {
         }
     }
 
-    /// Like [`State::begin`], for operations that end at once and can only fail.
+    /// Like [`State::begin`], for synchronous operations, where any fault is an error.
     fn begin_simple(&mut self) -> Result<(), io::Error> {
         self.begin()?.map_or(Ok(()), |fault| Err(fault.error()))
     }
@@ -274,16 +265,16 @@ impl State {
         let completion = match request {
             Request::Write { token, segment, offset_bytes, buffer } => Completion::Written {
                 token,
-                result: self.end_write(segment, offset_bytes as usize, &buffer, fault),
+                result: self.complete_write(segment, offset_bytes as usize, &buffer, fault),
                 buffer,
             },
             _ if self.jobs_stopped => return,
-            job => self.end_job(&job, fault),
+            job => self.complete_job(&job, fault),
         };
         self.done.push_back(completion);
     }
 
-    fn end_job(&mut self, job: &Request, fault: Option<Fault>) -> Completion {
+    fn complete_job(&mut self, job: &Request, fault: Option<Fault>) -> Completion {
         let result = match fault {
             Some(fault) => Err(fault.error()),
             None => self.do_job(job),
@@ -300,12 +291,12 @@ impl State {
     fn do_job(&mut self, job: &Request) -> io::Result<()> {
         match job {
             Request::Prepare { segment, bytes, header } => self.make(*segment, *bytes, header),
-            Request::Retire { segment } => self.take_away(*segment),
+            Request::Retire { segment } => self.remove_segment(*segment),
             Request::Write { .. } => unreachable!("a write is not a job"),
         }
     }
 
-    fn end_write(
+    fn complete_write(
         &mut self,
         segment: u64,
         at: usize,
@@ -342,8 +333,8 @@ impl State {
         Ok(content.len())
     }
 
-    /// The wrong target of a misdirected write: another block of this segment, or the same block of
-    /// another.
+    /// Picks the target of a misdirected write: another block of this segment, or the same block of
+    /// another segment.
     fn elsewhere(&mut self, (segment, at): (u64, usize)) -> (u64, usize) {
         let others: Vec<u64> = self.files.keys().copied().filter(|&it| it != segment).collect();
         if !others.is_empty() && self.random.coin() {
@@ -371,7 +362,7 @@ impl State {
         Ok(())
     }
 
-    fn take_away(&mut self, segment: u64) -> io::Result<()> {
+    fn remove_segment(&mut self, segment: u64) -> io::Result<()> {
         let file = self.files.remove(&segment).ok_or(io::ErrorKind::NotFound)?;
         if self.keeps_spares && self.spares.len() < SPARES_MAX {
             self.spares.push(file);
@@ -379,7 +370,7 @@ impl State {
         Ok(())
     }
 
-    fn forget_owner(&mut self) {
+    fn kill_previous_process(&mut self) {
         if !self.under_way.is_empty() {
             let found = self.crash(Crash::Kill);
             (self.files, self.spares) = (found.files, found.spares);
@@ -405,7 +396,7 @@ impl State {
             capacity_bytes: self.capacity_bytes,
         };
         let random = &mut self.random;
-        let mut jobs_go_on = !self.jobs_stopped;
+        let mut jobs_continue = !self.jobs_stopped;
         for operation in &self.under_way {
             match &operation.request {
                 Request::Write { segment, offset_bytes, buffer, .. } => {
@@ -414,9 +405,8 @@ impl State {
                     }
                 }
                 job => {
-                    // These operations run one after the other, and each is carried out completely
-                    // or not at all.
-                    jobs_go_on = jobs_go_on && random.coin() && found.do_job(job).is_ok();
+                    // Jobs run sequentially, and each is atomic.
+                    jobs_continue = jobs_continue && random.coin() && found.do_job(job).is_ok();
                 }
             }
         }
@@ -430,11 +420,11 @@ impl State {
 }
 
 impl Disk for MemoryDisk {
-    /// Each call starts a new process. Operations of an earlier process end as if it had been
-    /// killed.
+    /// Each call simulates a new process. Operations still in flight are treated as if the previous
+    /// process had been killed.
     fn list(&mut self) -> io::Result<Vec<SegmentFile>> {
         let mut state = self.lock();
-        state.forget_owner();
+        state.kill_previous_process();
         state.begin_simple()?;
         let files = state.files.iter();
         Ok(files
@@ -458,7 +448,7 @@ impl Disk for MemoryDisk {
         Ok(read)
     }
 
-    /// The parts end at arbitrary positions, also in the middle of frames.
+    /// Delivers the data in unaligned chunks, which may split frames.
     fn read_through(
         &mut self,
         segment: u64,
@@ -497,7 +487,7 @@ impl Disk for MemoryDisk {
         self.lock().start(Request::Retire { segment })
     }
 
-    /// Spares are removed at once and not reported.
+    /// Spares are removed immediately and not reported.
     fn keep_spares(&mut self, keep: bool) -> io::Result<()> {
         let mut state = self.lock();
         state.keeps_spares = keep;

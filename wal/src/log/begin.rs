@@ -1,5 +1,5 @@
-//! Changes that opening a log makes on the disk: it creates the first segment of a new log, and
-//! makes an existing log safe to continue. All functions block.
+//! The disk writes made while opening a log: creating the first segment of a new log, or making a
+//! recovered log safe to append to. All functions block.
 
 use super::short_is_failed;
 use crate::buffer::Buffer;
@@ -9,7 +9,7 @@ use crate::options::Options;
 use crate::recover::{Found, Void};
 use crate::segment::{self, SegmentHeader};
 
-/// The largest write when an unfinished tail is overwritten with zeros.
+/// The maximum write size when zeroing a torn tail.
 const VOID_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn first_segment<D: Disk>(
@@ -22,7 +22,7 @@ pub(super) fn first_segment<D: Disk>(
     disk.prepare(1, header.segment_bytes, header.encode()).map_err(failed)?;
     match disk.reap(true).map_err(failed)? {
         Some(Completion::Prepared { result, .. }) => result.map_err(failed)?,
-        other => unreachable!("only a segment was asked for, not {other:?}"),
+        other => unreachable!("only a segment was requested, not {other:?}"),
     }
     Ok(header)
 }
@@ -43,8 +43,9 @@ pub(super) fn make_safe<D: Disk>(
     found.voids.iter().try_for_each(|void| overwrite(disk, options, void))
 }
 
-/// Removes the empty segments after the end if one of them was made for other options and is too
-/// small for a head and a group. Starts with the last segment, so that a crash leaves no gap.
+/// Removes the preallocated segments after the end of the log if any of them, created with
+/// different options, is too small for a head and a group. Removes the last one first, so that a
+/// crash leaves no gap.
 pub(super) fn retire_small_segments<D: Disk>(
     disk: &mut D,
     options: &Options,
@@ -61,7 +62,7 @@ pub(super) fn retire_small_segments<D: Disk>(
         disk.retire(segment).map_err(failed)?;
         match disk.reap(true).map_err(failed)? {
             Some(Completion::Retired { result, .. }) => result.map_err(failed)?,
-            other => unreachable!("only a retirement was asked for, not {other:?}"),
+            other => unreachable!("only a retirement was requested, not {other:?}"),
         }
     }
     Ok(())
@@ -79,7 +80,7 @@ fn overwrite<D: Disk>(disk: &mut D, options: &Options, void: &Void) -> Result<()
             Some(Completion::Written { result, .. }) => {
                 result.and_then(|written| short_is_failed(written, bytes)).map_err(failed)?
             }
-            other => unreachable!("only a write was asked for, not {other:?}"),
+            other => unreachable!("only a write was requested, not {other:?}"),
         }
         at += bytes as u64;
     }

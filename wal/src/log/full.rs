@@ -1,20 +1,20 @@
-//! A log on a full disk. Each segment is created before it is needed. So when the disk has no space
-//! for the next segment, no record is lost: the log continues in the current segment and tries
-//! again. It does the same when too many files are open.
+//! Handling of a full disk. Segments are created ahead of time, so no record is lost when there is
+//! no space for the next one: the log continues in the current segment and retries. Running out of
+//! file descriptors is handled the same way.
 
 use super::Log;
 use crate::disk::Disk;
 use crate::error::Error;
 
-/// After a refusal, the next segment is requested again whenever the current one has grown by this
-/// fraction (1/8) of its size.
+/// After a failure, creating the next segment is retried each time another 1/8 of the current one
+/// has been written.
 const RETRY_FRACTION: u64 = 8;
 
 /// The next segment could not be created because the disk is full, or too many files are open.
 #[derive(Clone, Debug)]
 pub(super) struct Refused {
     error: Error,
-    /// The fill level of the current segment at that time.
+    /// The write offset in the current segment at the time of the failure.
     offset_bytes: u64,
 }
 
@@ -26,56 +26,46 @@ impl<D: Disk> Log<D> {
         self.refused.is_some()
     }
 
-    /// Whether the reason for that is not the disk, but that too many files are open. False while the next segment is
-    /// requested again.
+    /// Whether the next segment could not be created for lack of file descriptors rather than
+    /// space. False while a retry is in flight.
     #[must_use]
     pub fn lacks_descriptor(&self) -> bool {
         let lacks = |refused: &Refused| !refused.error.is_full();
         self.preparing.is_none() && self.refused.as_ref().is_some_and(lacks)
     }
 
-    /// Whether no appended record can be written before the next segment is created.
+    /// Whether writes are stalled until the next segment can be created.
     #[must_use]
     pub fn is_stuck(&self) -> bool {
         self.is_refused() && self.preparing.is_none() && self.pending() && self.in_flight.is_empty()
     }
 
-    /// Requests the next segment again if it was refused. Call it when the disk may have space, or
-    /// fewer files may be open.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
+    /// Retries creating the next segment if the last attempt failed. Call this when space or
+    /// descriptors may have been freed.
     pub fn try_again(&mut self) -> Result<(), Error> {
         self.check()?;
-        // A request that was made before may still fail.
+        // An attempt that is already in flight may still fail.
         self.asks_again = self.preparing.is_some();
         if self.is_refused() { self.prepare_next() } else { Ok(()) }
     }
 
-    /// Stops waiting for space. The log has failed then, with the error of the disk, which is
-    /// returned. Records that are not durable were never reported.
-    ///
-    /// # Errors
-    /// Always, for a log that [is refused](Log::is_refused).
+    /// Stops waiting for space. If [the next segment could not be created](Log::is_refused), fails
+    /// the log with that error and returns it. Pending records are dropped without ever being
+    /// reported durable.
     pub fn give_up(&mut self) -> Result<(), Error> {
         self.check()?;
         let refused = self.refused.clone();
         self.keep_error(refused.map_or(Ok(()), |refused| Err(refused.error)))
     }
 
-    /// Sets whether the files of recycled segments are kept for new segments, which saves filling
-    /// these with zeros. On a full disk, others need the space: with `false`, the files kept so far
-    /// are removed.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
+    /// Sets whether recycled segment files are kept for reuse, which avoids zero-filling. `false`
+    /// also removes the existing spares, to free space on a full disk.
     pub fn keep_spares(&mut self, keep: bool) -> Result<(), Error> {
         self.check()?;
         let result = self.disk.keep_spares(keep);
         self.io("remove a spare of", self.current.header.segment, 0, result)
     }
 
-    /// Notes that the next segment could not be created.
     pub(super) fn refuse(&mut self, error: Error) {
         let offset_bytes = self.current.offset_bytes;
         self.preparing = None;
@@ -83,8 +73,7 @@ impl<D: Disk> Log<D> {
         self.refused = Some(Refused { error, offset_bytes });
     }
 
-    /// Whether to request the next segment now. After a refusal the log does not ask before every
-    /// write.
+    /// Whether to request the next segment now. Rate-limits retries after a failure.
     pub(super) fn may_prepare(&self) -> bool {
         let grown = self.current.header.segment_bytes / RETRY_FRACTION;
         self.refused.as_ref().is_none_or(|at| self.current.offset_bytes >= at.offset_bytes + grown)

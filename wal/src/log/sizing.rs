@@ -1,17 +1,18 @@
-//! The size of new segments, and how many retired ones are kept. Both follow what the log writes in a *cycle*: the time
-//! between two checkpoints of the caller.
+//! Chooses the size of new segments and how many retired files to keep. Both adapt to the bytes
+//! written per *cycle*, the interval between two of the caller's checkpoints.
 //!
-//! A cycle fills two to six segments, whose files the next one reuses. Smaller segments would cost more CPU for each
-//! byte. Larger ones would waste space: the oldest, the current and the next segment are only partly used.
+//! A cycle fills two to six segments, whose files the next one reuses. Smaller segments would cost
+//! more CPU for each byte. Larger ones would waste space: the oldest, the current and the next
+//! segment are only partly used.
 
 use super::Log;
 use crate::buffer::BLOCK_BYTES;
 use crate::disk::Disk;
 use crate::error::Error;
 
-/// Segments are doubled if a cycle fills more of them.
+/// The segment size doubles if a cycle fills more segments than this.
 const CYCLE_SEGMENTS_MAX: u64 = 6;
-/// Segments are halved if a cycle fills fewer of them.
+/// The segment size halves if a cycle fills fewer segments than this.
 const CYCLE_SEGMENTS_MIN: u64 = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,11 +24,8 @@ pub(super) struct Cycle {
 }
 
 impl<D: Disk> Log<D> {
-    /// Tells the log that the caller has made a checkpoint. Call it before [`Log::recycle_below`]. From now on the log
-    /// keeps only as many retired files as a cycle like the last one needs, and adapts the size of new segments to it.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; the log has failed then.
+    /// Notifies the log of a checkpoint. Call this before [`Log::recycle_below`]. The log then
+    /// sizes its new segments and its spare pool for a cycle like the one that just finished.
     pub fn end_cycle(&mut self) -> Result<(), Error> {
         self.check()?;
         let previous_bytes = self.stats.bytes - self.cycle.began_bytes;
@@ -36,8 +34,8 @@ impl<D: Disk> Log<D> {
         self.io("remove a spare of", self.current.header.segment, 0, result)
     }
 
-    /// Size of the segment after one of `last_bytes`. On a full disk it is never larger, so that the caller knows how
-    /// much space to reserve.
+    /// The size of the segment that follows one of `last_bytes`. It never grows on a full disk, so
+    /// the caller knows how much space to reserve.
     pub(super) fn next_segment_bytes(&self, last_bytes: u64) -> u64 {
         let cycle_bytes = self.cycle.previous_bytes.max(self.stats.bytes - self.cycle.began_bytes);
         let bytes = if cycle_bytes > CYCLE_SEGMENTS_MAX * last_bytes && !self.is_refused() {

@@ -1,33 +1,30 @@
-//! The position and the counters of a log.
+//! A log's write position and counters.
 
 /// The position at which the next group will be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// The segment.
     pub segment: u64,
-    /// The offset in the segment.
     pub offset_bytes: u64,
 }
 
 /// Counters since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Groups whose write was started. A caller that measures latency can note the time when this
-    /// counter passes a group's number, and again when `groups_finished` passes it.
+    /// Groups whose write has started. To measure latency, note when this counter passes a group's
+    /// number and when `groups_finished` does.
     pub groups_started: u64,
-    /// Groups that are durable, as all groups before them.
+    /// Groups that are durable along with all earlier groups.
     pub groups_finished: u64,
     /// Records in finished groups.
     pub records: u64,
     /// Bytes written in finished groups, padding included.
     pub bytes: u64,
-    /// Seals written.
     pub seals: u64,
-    /// Segments begun.
+    /// Segments that the log has moved on to.
     pub segments: u64,
-    /// Groups that needed a segment whose preparation had not started. A group that waits for a
-    /// running preparation is not counted.
+    /// Groups that needed a segment before its preparation had started. Waiting for a preparation
+    /// already in progress is not counted.
     pub segment_waits: u64,
-    /// Times that the disk had no space for the next segment.
+    /// Failures to create the next segment because the disk was full.
     pub segments_refused: u64,
 }

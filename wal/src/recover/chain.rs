@@ -1,4 +1,4 @@
-//! The chain of frames, from which recovery takes the records.
+//! Follows the checksum chain of frames and reassembles them into records.
 
 use std::ops::Range;
 
@@ -8,10 +8,10 @@ use crate::buffer::BLOCK_BYTES;
 use crate::record::{self, CARRY, FIRST, Frame, HEADER_BYTES, Header, LAST, SEAL, Sequence};
 use crate::segment::{FIRST_FRAME, Key, SegmentHeader};
 
-/// The record that is incomplete when the next frame is read.
+/// Whether a record is partially read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Open {
-    /// None: the next frame begins a record.
+    /// No: the next frame starts a record.
     Nothing,
     /// A record whose beginning was read.
     Part,
@@ -22,17 +22,17 @@ pub(super) enum Open {
 /// The chain of frames that was read so far.
 #[derive(Debug)]
 pub(super) struct Chain {
-    /// Whether `previous` and `begun` are valid. They are not before the first frame if the first
-    /// segments were recycled.
+    /// Whether `previous` and `begun` are valid. If the oldest segments were recycled, they are
+    /// unknown until the first frame is read.
     pub(super) known: bool,
     pub(super) previous: u32,
-    /// The newest segment whose carried state was read completely.
+    /// The latest segment whose carried state was read completely.
     pub(super) carried: u64,
-    /// The newest segment with a complete head: its carried state, and a frame after it.
+    /// The latest segment with a complete head: its carried state and one frame after it.
     pub(super) headed: u64,
-    /// The newest sequence begun.
+    /// The latest sequence started.
     pub(super) begun: u64,
-    /// The newest sequence of a complete record.
+    /// The sequence of the latest complete record.
     pub(super) whole: u64,
     pub(super) acked_through: u64,
     pub(super) open: Open,
@@ -115,9 +115,9 @@ impl Chain {
         })
     }
 
-    /// Follows the chain through a segment from `at`, as far as it has arrived, and returns the end
-    /// of its last frame. Moves the payloads of a record together, over the headers between them.
-    /// The caller must then call [`Chain::hand_out`] for the complete records.
+    /// Follows the chain from `at` through the bytes that have arrived, and returns the end of the
+    /// last frame. Makes a multi-frame record contiguous by moving its payloads over the headers
+    /// between them. The caller must then call [`Chain::hand_out`] to deliver the complete records.
     pub(super) fn walk(
         &mut self,
         mut window: Window<'_>,
@@ -138,7 +138,7 @@ impl Chain {
         }
     }
 
-    /// At the end of a segment: copies its part of the open record.
+    /// Copies the open record's bytes out of the current segment, before moving on to the next.
     pub(super) fn keep_open_part(&mut self, window: Window<'_>) {
         if !self.here.is_empty() {
             self.parts.extend_from_slice(window.get(std::mem::take(&mut self.here)));
@@ -200,7 +200,8 @@ impl Chain {
         self.acked_through = self.acked_through.max(header.acked_through);
         match header.flags {
             SEAL => {
-                // A seal is written only when no record waits, so the open record was given up.
+                // A seal is only written when no record is queued, so the open record was
+                // abandoned.
                 self.open = Open::Nothing;
                 self.here = 0..0;
                 self.whole = self.whole.max(header.acked_through);
@@ -220,8 +221,8 @@ impl Chain {
         let first = header.flags & FIRST != 0;
         let last = header.flags & LAST != 0;
         if first {
-            // A new record begins. If the previous one is still a `Part`, a crash interrupted it,
-            // and it was given up. If it is an `Orphan`, it ended in a recycled segment, so it is
+            // A new record starts. If the previous one is still a `Part`, a crash interrupted it
+            // and it was abandoned. If it is an `Orphan`, it ended in a recycled segment, so it is
             // complete.
             if self.open == Open::Orphan {
                 self.whole = self.begun;

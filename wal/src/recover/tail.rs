@@ -1,5 +1,5 @@
-//! Examines what follows the end of the chain: nothing, an unfinished write, or proof that
-//! acknowledged records are missing.
+//! Examines what follows the end of the chain: nothing, a torn write, or proof that acknowledged
+//! records are missing.
 
 use super::{Chain, Found, Torn, Void, Window, read};
 use crate::buffer::{BLOCK_BYTES, Buffer};
@@ -16,7 +16,7 @@ pub(super) struct Tail {
     /// The highest `acked_through` in any valid frame.
     pub(super) acked_through: u64,
     pub(super) voids: Vec<Void>,
-    /// The place to report: segment, offset, and the lane that the frame there names.
+    /// The location to report: segment, offset, and the lane in the frame header there.
     pub(super) suspect: Option<(u64, u64, Option<u16>)>,
 }
 
@@ -44,7 +44,7 @@ impl Tail {
         let (key, from) = (header.key(), window.from);
         let end = usize::try_from(end).expect("at most 1 GiB");
         let block = end.next_multiple_of(BLOCK_BYTES);
-        let mut marked_to = end;
+        let mut tagged_to = end;
         let mut at = end;
         while at + HEADER_BYTES <= from + window.bytes.len() {
             if !record::is_marked(window.bytes, at - from, key) {
@@ -57,10 +57,10 @@ impl Tail {
                 record::frame_bytes(frame.payload.len())
             });
             at += frame_bytes;
-            marked_to = at;
+            tagged_to = at;
         }
-        self.suspect(window, header, end, marked_to > end);
-        let to = marked_to.next_multiple_of(BLOCK_BYTES);
+        self.suspect(window, header, end, tagged_to > end);
+        let to = tagged_to.next_multiple_of(BLOCK_BYTES);
         if to > block {
             self.voids.push(Void {
                 segment: header.segment,
@@ -70,10 +70,10 @@ impl Tail {
         }
     }
 
-    /// Sets the place to report, where the next frame should have been: directly after the last one
-    /// if there are bytes, or at the next block if a frame follows. Otherwise a later segment sets
-    /// it.
-    fn suspect(&mut self, window: &Window<'_>, header: &SegmentHeader, end: usize, marked: bool) {
+    /// Records where the next frame should have been: directly after the last one if non-zero bytes
+    /// follow, or at the next block if a tagged frame follows. Otherwise leaves it to a later
+    /// segment.
+    fn suspect(&mut self, window: &Window<'_>, header: &SegmentHeader, end: usize, tagged: bool) {
         if self.suspect.is_some() {
             return;
         }
@@ -81,7 +81,7 @@ impl Tail {
         let remains = window.get(end..block.min(end + HEADER_BYTES));
         let at = if remains.iter().any(|&byte| byte != 0) {
             end
-        } else if marked {
+        } else if tagged {
             block
         } else {
             return;
@@ -92,8 +92,7 @@ impl Tail {
         self.suspect = Some((header.segment, at as u64, lane));
     }
 
-    /// # Errors
-    /// [`Error::Corrupt`] if a record that was reported durable is missing.
+    /// Fails with [`Error::Corrupt`] if a record that was reported durable is missing.
     pub(super) fn judge(
         &self,
         chain: &Chain,

@@ -1,5 +1,5 @@
-//! Power cuts and kills at random moments, also with two writes in flight and during recycling,
-//! repeatedly on the same disk.
+//! Repeated power losses and kills at random points on the same disk, including with two writes in
+//! flight and during recycling.
 
 use cored_wal::disk::memory::{Crash, MemoryDisk, Odds, Pace};
 use cored_wal::{Log, Options, Sequence};
@@ -7,7 +7,7 @@ use cored_wal::{Log, Options, Sequence};
 use crate::model::{DATA, Model, Opened, Random, STATE, open, options, refusal};
 
 #[test]
-fn two_writes_in_flight_in_every_order() {
+fn a_crash_with_two_writes_in_flight_loses_nothing_acknowledged() {
     for seed in 0..600 {
         let disk = MemoryDisk::new(seed);
         let mut model = Model::default();
@@ -40,7 +40,7 @@ fn two_writes_in_flight_in_every_order() {
     }
 }
 
-/// One run of a log: random work that ends at a random moment.
+/// Runs a random workload of random length on an open log. Returns `None` on an I/O error.
 fn live(opened: Opened, disk: &MemoryDisk, model: &mut Model, random: &mut Random) -> Option<()> {
     let mut opened = opened;
     model.carry_again(&mut opened);
@@ -102,30 +102,29 @@ fn recycle_some(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Rando
     log.recycle_below(limit).ok().map(drop)
 }
 
-/// Runs a log and crashes it, `lives` times on one disk. Returns whether the log was refused as
-/// damaged.
-fn many_lives(seed: u64, lives: u64, odds: Odds) -> bool {
+/// Runs and crashes a log `runs` times on one disk. Returns whether recovery reported corruption.
+fn crash_repeatedly(seed: u64, runs: u64, odds: Odds) -> bool {
     let mut random = Random(seed ^ 0xfeed);
     let mut disk = MemoryDisk::new(seed);
     let mut model = Model::default();
     let silent = odds.lost + odds.misdirected + odds.flipped > 0;
-    // With small groups, most segments have more free space than the writes in flight can need.
+    // With small groups, most segments have enough free space for recovery to skip the next one.
     let group_bytes_max = if seed.is_multiple_of(2) { 8 << 10 } else { 4 << 10 };
     let options = Options { group_bytes_max, ..options() };
-    for life in 0..lives {
+    for run in 0..runs {
         disk.set_odds(Odds::default());
         let result = open(&disk, &options);
         if silent && refusal(&result).is_some() {
             return true;
         }
-        let opened = result.unwrap_or_else(|error| panic!("seed {seed}, life {life}: {error}"));
+        let opened = result.unwrap_or_else(|error| panic!("seed {seed}, run {run}: {error}"));
         if silent {
-            // The disk may have lost records without an error and before a seal. Then their loss
-            // cannot be detected, but the records that come back must be correct.
+            // The disk may have silently lost records that no seal covers. That loss is
+            // undetectable, but the recovered records must still be correct.
             model.acknowledged = model.acknowledged.min(opened.recovered.newest.0);
         }
         let judged = model.judge(&opened);
-        judged.unwrap_or_else(|wrong| panic!("seed {seed}, life {life}: {wrong}"));
+        judged.unwrap_or_else(|wrong| panic!("seed {seed}, run {run}: {wrong}"));
         disk.set_odds(odds);
         let _failed_or_not = live(opened, &disk, &mut model, &mut random);
         let how = if random.below(2) == 0 { Crash::Power } else { Crash::Kill };
@@ -136,44 +135,44 @@ fn many_lives(seed: u64, lives: u64, odds: Odds) -> bool {
 
 /// Number of seeds: 400, or `CORED_WAL_SEEDS`.
 fn seeds() -> u64 {
-    let asked = std::env::var("CORED_WAL_SEEDS").ok();
-    asked.map_or(400, |asked| asked.parse().expect("CORED_WAL_SEEDS is a number"))
+    let value = std::env::var("CORED_WAL_SEEDS").ok();
+    value.map_or(400, |value| value.parse().expect("CORED_WAL_SEEDS is a number"))
 }
 
 #[test]
-fn random_lives_with_power_cuts_and_kills() {
+fn random_workloads_survive_power_losses_and_kills() {
     for seed in 0..seeds() {
-        many_lives(seed, 12, Odds::default());
+        crash_repeatedly(seed, 12, Odds::default());
     }
 }
 
 #[test]
-fn random_lives_on_a_disk_that_fails() {
+fn random_workloads_survive_io_errors() {
     let odds = Odds { refused: 2_000, failed: 5_000, full: 2_000, short: 2_000, ..Odds::default() };
     for seed in 0..seeds() {
-        many_lives(seed, 12, odds);
+        crash_repeatedly(seed, 12, odds);
     }
 }
 
 #[test]
-fn random_lives_on_a_disk_that_hides_faults() {
+fn silent_disk_faults_never_yield_wrong_records() {
     let odds = Odds { lost: 3_000, misdirected: 3_000, flipped: 3_000, ..Odds::default() };
-    let refused = (0..seeds()).filter(|&seed| many_lives(seed, 12, odds)).count();
-    assert!(refused > 20, "damage is found: {refused}");
+    let refused = (0..seeds()).filter(|&seed| crash_repeatedly(seed, 12, odds)).count();
+    assert!(refused > 20, "corruption was detected too rarely: {refused}");
 }
 
 #[test]
-fn reopened_a_thousand_times() {
-    many_lives(77, 1000, Odds::default());
+fn a_log_survives_a_thousand_reopenings() {
+    crash_repeatedly(77, 1000, Odds::default());
     let mut model = Model::default();
     let disk = MemoryDisk::new(1);
-    for life in 0..1000_u64 {
+    for run in 0..1000_u64 {
         let mut opened = open(&disk, &options()).unwrap();
         model.judge(&opened).unwrap();
-        assert_eq!(opened.items.len() as u64, life, "each life adds one");
-        model.append(&mut opened.log, 0, DATA, life.to_le_bytes().to_vec());
+        assert_eq!(opened.items.len() as u64, run, "each run adds one record");
+        model.append(&mut opened.log, 0, DATA, run.to_le_bytes().to_vec());
         model.acknowledge(opened.log.flush().unwrap());
-        if life % 2 == 0 {
+        if run % 2 == 0 {
             opened.log.close().unwrap();
         }
     }

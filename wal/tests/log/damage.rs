@@ -1,5 +1,5 @@
-//! Damage to a log that was closed cleanly. All its records are acknowledged and sealed. So
-//! whatever byte changes, opening must return all records or refuse.
+//! Corruption of a cleanly closed log. All its records are acknowledged and sealed, so whichever
+//! byte changes, opening must either return every record or fail.
 
 use std::thread;
 
@@ -8,8 +8,9 @@ use cored_wal::{Error, Options};
 
 use crate::model::{Model, open, options, refusal, written};
 
-/// Opens a copy, which must return all records or refuse. Returns the place that the refusal names.
-fn all_or_refusal(
+/// Opens the log and asserts that it returns every record or fails. Returns the location in the
+/// error.
+fn assert_intact_or_rejected(
     disk: &MemoryDisk,
     model: &Model,
     options: &Options,
@@ -43,25 +44,25 @@ fn sixty_four_kib() -> (MemoryDisk, Model, Options) {
 }
 
 #[test]
-fn every_bit_of_64_kib_flipped() {
+fn every_bit_flip_is_detected_or_harmless() {
     let (disk, model, options) = &sixty_four_kib();
-    // Opens half a million logs, on several threads.
+    // This opens half a million logs, so use several threads.
     let refused: u64 = thread::scope(|scope| {
         let flip = |segment| scope.spawn(move || flip_every_bit(disk, segment, model, options));
         let threads: Vec<_> = disk.segments().into_iter().take(4).map(flip).collect();
         threads.into_iter().map(|thread| thread.join().expect("no bit went unnoticed")).sum()
     });
-    assert!(refused > 100_000, "most bits hold something: {refused}");
+    assert!(refused > 100_000, "too few flips were detected: {refused}");
 }
 
-/// Flips each bit of a segment. Returns how many of the flips were refused as damage.
+/// Flips each bit of a segment in turn. Returns how many flips were reported as corruption.
 fn flip_every_bit(disk: &MemoryDisk, segment: u64, model: &Model, options: &Options) -> u64 {
     let mut refused = 0;
     for bit in 0..(16_usize << 10) * 8 {
         let copy = copy(disk);
         copy.edit(segment, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
         let what = format!("segment {segment}, byte {}, bit {}", bit / 8, bit % 8);
-        if let Some((named, offset)) = all_or_refusal(&copy, model, options, &what) {
+        if let Some((named, offset)) = assert_intact_or_rejected(&copy, model, options, &what) {
             refused += 1;
             assert_eq!(named, segment, "{what}");
             assert!(offset <= bit as u64 / 8, "{what}: names byte {offset}");
@@ -72,7 +73,7 @@ fn flip_every_bit(disk: &MemoryDisk, segment: u64, model: &Model, options: &Opti
 }
 
 #[test]
-fn a_refusal_changes_nothing() {
+fn failed_recovery_leaves_the_disk_unchanged() {
     let (disk, _, options) = sixty_four_kib();
     let copy = copy(&disk);
     copy.edit(2, |bytes| bytes[5000] ^= 1);
@@ -85,7 +86,7 @@ fn a_refusal_changes_nothing() {
 }
 
 #[test]
-fn cut_at_every_byte() {
+fn truncation_at_any_byte_is_detected() {
     let (disk, model, options) = sixty_four_kib();
     for segment in disk.segments() {
         for cut in 0..16_usize << 10 {
@@ -102,9 +103,9 @@ fn cut_at_every_byte() {
 }
 
 #[test]
-fn zeros_or_garbage_from_every_sector_on() {
+fn overwritten_sectors_are_detected_or_harmless() {
     let (disk, model, options) = sixty_four_kib();
-    // Damage to the seal cannot be detected.
+    // Corruption of the seal itself is undetectable.
     let end = open(&copy(&disk), &options).unwrap().log.position();
     let seal = end.offset_bytes as usize - 4096;
     for segment in disk.segments() {
@@ -122,7 +123,7 @@ fn zeros_or_garbage_from_every_sector_on() {
                         }
                     });
                     let what = format!("segment {segment}, sector {sector}, {sectors} sectors");
-                    all_or_refusal(&copy, &model, &options, &what);
+                    assert_intact_or_rejected(&copy, &model, &options, &what);
                 }
             }
         }
@@ -131,10 +132,10 @@ fn zeros_or_garbage_from_every_sector_on() {
 
 /// In large segments, recovery reads only the head of the segment after the end of the log.
 #[test]
-fn all_zero_or_garbage_after_every_block() {
+fn an_overwritten_segment_tail_is_detected() {
     let options = Options { segment_bytes: 64 << 10, group_bytes_max: 4 << 10, ..options() };
     let (disk, model) = written(12, &options, 120);
-    // Not in the last segment: damage to the seal cannot be detected.
+    // Skip the last segment, because corruption of the seal is undetectable.
     let last = open(&copy(&disk), &options).unwrap().log.position().segment;
     assert!(last >= 4);
     for segment in 1..last {
@@ -147,7 +148,10 @@ fn all_zero_or_garbage_after_every_block() {
                     }
                 });
                 let what = format!("segment {segment} from block {block} on");
-                assert!(all_or_refusal(&copy, &model, &options, &what).is_some(), "{what}: opened");
+                assert!(
+                    assert_intact_or_rejected(&copy, &model, &options, &what).is_some(),
+                    "{what}: opened"
+                );
             }
         }
     }
@@ -155,7 +159,7 @@ fn all_zero_or_garbage_after_every_block() {
 
 /// After a long gap without frames, recovery only samples the rest of the segment.
 #[test]
-fn a_hole_of_any_size_in_a_large_segment() {
+fn a_hole_of_any_size_in_a_large_segment_is_detected() {
     let options = Options { segment_bytes: 1 << 20, group_bytes_max: 4 << 10, ..options() };
     let mut records = 1500;
     let (disk, model, large, end) = loop {
@@ -170,12 +174,12 @@ fn a_hole_of_any_size_in_a_large_segment() {
     assert!(end < 180, "{end}");
     for first in [1, 2, 9, end / 2] {
         for blocks in [1, 5, 63, 64, 65, 66, 90] {
-            // At least as many blocks are left as lie between two samples.
+            // Leave at least one sampling interval of blocks after the hole.
             if first + blocks + 16 < end {
                 let copy = copy(&disk);
                 copy.edit(large, |bytes| bytes[first * 4096..][..blocks * 4096].fill(0));
                 let what = format!("{blocks} blocks from block {first} on");
-                let place = all_or_refusal(&copy, &model, &options, &what);
+                let place = assert_intact_or_rejected(&copy, &model, &options, &what);
                 assert!(
                     place.is_some_and(|(it, at)| it < large || at <= first as u64 * 4096),
                     "{what}: {place:?}"
@@ -183,14 +187,14 @@ fn a_hole_of_any_size_in_a_large_segment() {
             }
         }
     }
-    // Old bytes after the end of the log, from an earlier use of the file, are no damage.
+    // Stale bytes after the end of the log, from an earlier use of the file, are not corruption.
     let copy = copy(&disk);
     copy.edit(large, |bytes| bytes[(end + 70) * 4096..].fill(0x55));
-    assert_eq!(all_or_refusal(&copy, &model, &options, "old bytes"), None);
+    assert_eq!(assert_intact_or_rejected(&copy, &model, &options, "old bytes"), None);
 }
 
 #[test]
-fn a_block_that_was_written_to_another_place() {
+fn a_misdirected_block_is_detected_or_harmless() {
     let (disk, model, options) = sixty_four_kib();
     let segments = disk.segments();
     for &from in &segments {
@@ -201,7 +205,7 @@ fn a_block_that_was_written_to_another_place() {
                 let copy = copy(&disk);
                 copy.edit(to, |bytes| bytes[target..target + 4096].copy_from_slice(&block));
                 let what = format!("block {source} of {from} at {target} of {to}");
-                all_or_refusal(&copy, &model, &options, &what);
+                assert_intact_or_rejected(&copy, &model, &options, &what);
             }
         }
     }
@@ -215,14 +219,14 @@ fn a_missing_segment_is_named() {
         let copy = copy(&disk);
         copy.remove(segment);
         let Err(Error::Missing { file }) = open(&copy, &options) else {
-            panic!("segment {segment} was not missed");
+            panic!("the loss of segment {segment} went undetected");
         };
         assert_eq!(file, format!("00003-{segment:012}.wal"));
     }
 }
 
 #[test]
-fn logs_of_others_are_refused() {
+fn foreign_logs_are_rejected() {
     let (disk, _, options) = sixty_four_kib();
     let mut other = options.clone();
     other.owner.member += 1;

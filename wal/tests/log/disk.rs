@@ -1,4 +1,4 @@
-//! The simulated disk: the same calls give the same bytes, and each fault does what its name says.
+//! Tests the simulated disk itself: it is deterministic, and each fault behaves as documented.
 
 use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Odds, Pace, UnderWay};
 use cored_wal::disk::{Completion, Disk};
@@ -10,7 +10,7 @@ fn block(byte: u8) -> Buffer {
     buffer
 }
 
-/// A disk with segment 1 of four blocks.
+/// A disk with a four-block segment 1.
 fn prepared(seed: u64) -> MemoryDisk {
     let mut disk = MemoryDisk::new(seed);
     disk.prepare(1, 4 * BLOCK_BYTES as u64, block(1)).unwrap();
@@ -22,7 +22,7 @@ fn prepared(seed: u64) -> MemoryDisk {
 fn written(disk: &mut MemoryDisk) -> std::io::Result<usize> {
     match disk.reap(false).unwrap() {
         Some(Completion::Written { result, .. }) => result,
-        other => panic!("a write ended, not {other:?}"),
+        other => panic!("expected a write completion, got {other:?}"),
     }
 }
 
@@ -74,7 +74,7 @@ fn each_fault_does_what_it_says() {
 }
 
 #[test]
-fn what_a_kill_leaves_is_not_safe_before_it_is_synced() {
+fn writes_left_by_a_kill_are_not_durable_until_synced() {
     let (mut kept, mut vanished) = (0, 0);
     for seed in 0..100 {
         let mut disk = prepared(seed);
@@ -92,7 +92,7 @@ fn what_a_kill_leaves_is_not_safe_before_it_is_synced() {
 }
 
 #[test]
-fn operations_end_when_they_are_told_to() {
+fn stepwise_operations_complete_only_when_finished() {
     let mut disk = prepared(1);
     disk.set_pace(Pace::Stepwise);
     disk.write(1, 1, 4096, block(5)).unwrap();
@@ -108,5 +108,9 @@ fn operations_end_when_they_are_told_to() {
     disk.finish_all();
     assert_eq!(disk.segments(), [2]);
     assert!(!disk.finish(0));
-    assert_eq!(&disk.content(2)[8192..], [block(6).as_ref(), &[0; 4096]].concat(), "used again");
+    assert_eq!(
+        &disk.content(2)[8192..],
+        [block(6).as_ref(), &[0; 4096]].concat(),
+        "the spare is reused"
+    );
 }

@@ -1,12 +1,12 @@
-//! Every operation fails once, in every way. A fault that the disk reports loses nothing. A fault
-//! that it does not report is detected, if a later record or seal proves that something is missing.
+//! Injects every fault into every operation. A reported fault must lose nothing. A silent fault
+//! must be detected if a later record or seal proves that something is missing.
 
 use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Odds, Pace};
 use cored_wal::{Error, Log};
 
 use crate::model::{DATA, Model, Opened, Random, STATE, open, options, refusal};
 
-/// Work that crosses segments, recycles, seals and reopens. Ends at the first error.
+/// A workload that crosses segments, recycles, seals and reopens. Stops at the first error.
 fn work(disk: &MemoryDisk, model: &mut Model) -> Result<(), Error> {
     let options = options();
     let mut random = Random(5);
@@ -70,11 +70,10 @@ fn every_operation_fails_once_and_nothing_acknowledged_is_lost() {
                 disk.plan(operation, fault);
                 let mut model = Model::default();
                 let result = work(&disk, &mut model);
-                // A segment that did not fit on the disk is requested again, so the work may
-                // continue.
-                let may_go_on = pace == Pace::Stepwise || fault == Fault::Full;
+                // Creating a segment is retried after a full disk, so the workload may continue.
+                let may_continue = pace == Pace::Stepwise || fault == Fault::Full;
                 assert!(
-                    matches!(result, Err(Error::Io { .. })) || may_go_on,
+                    matches!(result, Err(Error::Io { .. })) || may_continue,
                     "{fault:?} of operation {operation} was not reported: {result:?}"
                 );
                 for how in [Crash::Kill, Crash::Power] {
@@ -102,8 +101,8 @@ fn unreported_faults_are_detected_after_the_seal() {
                 let disk = MemoryDisk::new(seed);
                 disk.plan(operation, fault);
                 let mut model = Model::default();
-                // Errors count as well: the write went to a segment that does not exist, or
-                // reopening in the middle found the damage.
+                // An error also counts as detection: the write went to a nonexistent segment, or
+                // the workload's own reopen found the corruption.
                 if work(&disk, &mut model).is_err() {
                     refused += 1;
                     continue;
@@ -121,7 +120,7 @@ fn unreported_faults_are_detected_after_the_seal() {
 }
 
 #[test]
-fn the_first_error_is_also_the_last() {
+fn the_first_error_is_permanent() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, &options()).unwrap().log;
     log.append(0, DATA, &[b"safe"]);

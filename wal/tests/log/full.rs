@@ -1,13 +1,13 @@
-//! A disk without space for the next segment: the log continues in the current segment, and in the
-//! next one as soon as there is space.
+//! A disk with no space for the next segment. The log continues in the current segment, and moves
+//! on as soon as there is space.
 
 use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Pace};
 use cored_wal::{Error, Log};
 
 use crate::model::{DATA, Model, open, options};
 
-/// Appends until the disk has refused a segment and the current one is full. Returns the number of
-/// records after the refusal.
+/// Appends until creating a segment has failed and the current one is full. Returns the number of
+/// records appended after that failure.
 fn fill(log: &mut Log<MemoryDisk>, model: &mut Model) -> u64 {
     let mut since = 0;
     while !log.is_stuck() {
@@ -34,10 +34,10 @@ fn full(segments: u64) -> (MemoryDisk, Model, Log<MemoryDisk>) {
 }
 
 #[test]
-fn a_log_goes_on_when_there_is_room_again() {
+fn a_log_resumes_when_space_is_freed() {
     let (disk, mut model, mut log) = full(3);
     let refused = log.stats().segments_refused;
-    assert!((2..12).contains(&refused), "asked {refused} times: again, but not all the time");
+    assert!((2..12).contains(&refused), "{refused} attempts, expected rate-limited retries");
     let before = log.durable();
     log.try_again().unwrap();
     log.complete().unwrap();
@@ -51,11 +51,11 @@ fn a_log_goes_on_when_there_is_room_again() {
 }
 
 #[test]
-fn room_counts_although_an_earlier_request_still_fails() {
+fn a_retry_during_a_failing_attempt_is_not_lost() {
     let (disk, mut model, mut log) = full(3);
     disk.set_pace(Pace::Stepwise);
     log.try_again().unwrap();
-    // It has failed, and the log does not know that yet.
+    // The attempt fails, but the log has not seen the completion yet.
     disk.finish_all();
     disk.set_capacity(None);
     log.try_again().unwrap();
@@ -115,7 +115,7 @@ fn a_log_that_gives_up_has_failed_and_lost_nothing() {
 }
 
 #[test]
-fn other_failures_of_a_segment_end_the_log_and_so_does_a_write_without_room() {
+fn other_prepare_errors_and_enospc_on_a_write_fail_the_log() {
     let (disk, _, mut log) = full(3);
     disk.plan(disk.operations(), Fault::Failed);
     log.try_again().unwrap();
@@ -130,5 +130,5 @@ fn other_failures_of_a_segment_end_the_log_and_so_does_a_write_without_room() {
     disk.finish_all();
     let error = log.complete().unwrap_err();
     assert!(error.is_full() && matches!(error, Error::Io { op: "write", .. }), "{error}");
-    assert!(log.try_again().is_err(), "the first failed write is the last");
+    assert!(log.try_again().is_err(), "a failed write is permanent");
 }

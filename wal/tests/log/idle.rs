@@ -1,4 +1,4 @@
-//! The order of acknowledgements, writes in flight, and the seal of an idle log.
+//! Acknowledgement order, concurrent writes, and sealing an idle log.
 
 use cored_wal::disk::memory::{Crash, MemoryDisk, Pace, UnderWay};
 use cored_wal::{Options, Sequence};
@@ -6,7 +6,7 @@ use cored_wal::{Options, Sequence};
 use crate::model::{DATA, Model, open, options};
 
 #[test]
-fn groups_count_strictly_in_order() {
+fn groups_become_durable_strictly_in_order() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, &options()).unwrap().log;
     disk.set_pace(Pace::Stepwise);
@@ -20,7 +20,7 @@ fn groups_count_strictly_in_order() {
     assert_eq!(log.in_flight(), 2, "never more than two");
     let is_second = |it: &UnderWay| matches!(it, UnderWay::Write { token: 2, .. });
     assert!(disk.finish(disk.under_way().iter().position(is_second).unwrap()));
-    assert_eq!(log.complete().unwrap(), None, "the later write does not count alone");
+    assert_eq!(log.complete().unwrap(), None, "the earlier write is still in flight");
     assert_eq!(log.durable(), Sequence(0));
     assert!(disk.finish(0));
     assert_eq!(log.complete().unwrap(), Some(second));
@@ -68,7 +68,7 @@ fn an_idle_log_seals_itself_once() {
 }
 
 #[test]
-fn the_seal_waits_for_quiet() {
+fn a_busy_log_writes_no_seal() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, &options()).unwrap().log;
     for now_ms in 0..50 {
@@ -80,7 +80,7 @@ fn the_seal_waits_for_quiet() {
 }
 
 #[test]
-fn after_the_seal_damage_to_the_last_record_is_noticed() {
+fn the_seal_makes_corruption_of_the_last_record_detectable() {
     for sealed in [false, true] {
         let disk = MemoryDisk::new(1);
         let mut log = open(&disk, &options()).unwrap().log;
@@ -97,17 +97,17 @@ fn after_the_seal_damage_to_the_last_record_is_noticed() {
         let found = disk.crash(Crash::Power);
         found.edit(place.segment, |bytes| bytes[place.offset_bytes as usize + 20] ^= 1);
         let result = open(&found, &options());
-        // Without the seal, the last group looks like an interrupted write.
+        // Without the seal, the corrupt last group looks like a torn write.
         assert_eq!(result.is_err(), sealed);
         if let Err(error) = result {
-            let text = format!("damaged at byte {}, in a frame of lane 0", place.offset_bytes);
+            let text = format!("corrupt at byte {}, in a frame of lane 0", place.offset_bytes);
             assert!(error.to_string().contains(&text), "{error}");
         }
     }
 }
 
 #[test]
-fn opening_seals_what_it_hands_out() {
+fn opening_seals_the_recovered_records() {
     let disk = MemoryDisk::new(1);
     let mut model = Model::default();
     let mut log = open(&disk, &options()).unwrap().log;
@@ -120,11 +120,11 @@ fn opening_seals_what_it_hands_out() {
     drop(opened);
     let found = found.crash(Crash::Power);
     found.edit(place.segment, |bytes| bytes[place.offset_bytes as usize + 50] ^= 1);
-    assert!(open(&found, &options()).is_err(), "it was handed out, so it counts as reported");
+    assert!(open(&found, &options()).is_err(), "a recovered record counts as acknowledged");
 }
 
 #[test]
-fn a_record_longer_than_a_group_comes_back_whole_or_not_at_all() {
+fn a_record_larger_than_a_group_is_atomic() {
     for ended in 0..6 {
         let disk = MemoryDisk::new(ended);
         let mut log = open(&disk, &options()).unwrap().log;
@@ -170,7 +170,7 @@ fn the_next_segment_is_prepared_before_it_is_needed() {
 }
 
 #[test]
-fn options_that_contradict_each_other_are_refused() {
+fn invalid_options_are_rejected() {
     let good = options();
     for bad in [
         Options { segment_bytes: 5000, ..good.clone() },

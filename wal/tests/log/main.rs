@@ -1,5 +1,5 @@
-//! The log on a simulated disk. Records that were reported durable come back in order, or opening
-//! fails and names the damaged place. Each file tests this for one kind of failure.
+//! Tests the log on a simulated disk. Records reported durable must be recovered in order, or
+//! opening must fail with the location of the corruption. Each module covers one kind of failure.
 
 mod crashes;
 mod damage;

@@ -1,5 +1,5 @@
-//! The expected content of a log: every appended record, how many were reported durable, and the
-//! carried state of each lane. The model checks what opening the log returns.
+//! A reference model of a log: every appended record, how many were reported durable, and each
+//! lane's carried state. Recovery results are checked against it.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ impl Random {
     }
 }
 
-/// Small segments and groups, so that little work crosses many of their boundaries.
+/// Small segments and groups, so that short workloads cross many boundaries.
 pub fn options() -> Options {
     Options {
         log: 3,
@@ -97,7 +97,7 @@ pub struct Model {
 
 impl Model {
     pub fn append(&mut self, log: &mut Log<MemoryDisk>, lane: u16, kind: u8, payload: Vec<u8>) {
-        // In several parts, as callers with a header and a body do.
+        // Pass the payload in several parts, as callers with a header and a body do.
         let (head, body) = payload.split_at(payload.len() / 3);
         let sequence = log.append(lane, kind, &[head, &[], body]).0;
         if kind == STATE {
@@ -107,7 +107,7 @@ impl Model {
     }
 
     pub fn acknowledge(&mut self, durable: Sequence) {
-        assert!(durable.0 >= self.acknowledged, "durable never goes back");
+        assert!(durable.0 >= self.acknowledged, "the durable sequence went backwards");
         self.acknowledged = durable.0;
     }
 
@@ -118,13 +118,13 @@ impl Model {
         self.floor = self.floor.max(gone.map_or(0, |item| item.sequence + 1));
     }
 
-    /// Checks the result of opening the log. If it is valid, the model continues from it.
+    /// Checks a recovery result against the model and, if it is valid, adopts it as the new state.
     pub fn judge(&mut self, opened: &Opened) -> Result<(), String> {
-        let newest = opened.recovered.newest.0;
-        if opened.log.durable().0 != newest {
-            return Err(format!("durable is {:?}, newest {newest}", opened.log.durable()));
+        let latest = opened.recovered.newest.0;
+        if opened.log.durable().0 != latest {
+            return Err(format!("durable is {:?}, latest {latest}", opened.log.durable()));
         }
-        let first = opened.items.first().map_or(newest + 1, |item| item.sequence);
+        let first = opened.items.first().map_or(latest + 1, |item| item.sequence);
         if first > self.floor.max(1)
             && self.items.iter().any(|it| it.sequence < first && it.sequence >= self.floor)
         {
@@ -138,20 +138,20 @@ impl Model {
         let lost = self
             .items
             .iter()
-            .find(|item| item.sequence <= self.acknowledged && item.sequence > newest);
+            .find(|item| item.sequence <= self.acknowledged && item.sequence > latest);
         if let Some(lost) = lost {
-            return Err(format!("record {} was acknowledged, newest is {newest}", lost.sequence));
+            return Err(format!("record {} was acknowledged, latest is {latest}", lost.sequence));
         }
-        self.items.retain(|item| item.sequence <= newest);
+        self.items.retain(|item| item.sequence <= latest);
         for item in self.items.iter().rev().filter(|item| item.kind == STATE) {
-            let newest_of_lane =
+            let latest_of_lane =
                 self.items.iter().rev().find(|it| it.kind == STATE && it.lane == item.lane);
-            let state = newest_of_lane.map(|it| &it.payload);
+            let state = latest_of_lane.map(|it| &it.payload);
             if opened.states.get(&item.lane) != state {
                 return Err(format!("the state of lane {} is not the last one", item.lane));
             }
         }
-        self.acknowledged = newest;
+        self.acknowledged = latest;
         Ok(())
     }
 
@@ -163,13 +163,13 @@ impl Model {
     }
 }
 
-/// The place that the error names, or `None` if the log was opened.
+/// The segment and offset in the error, or `None` if the log opened.
 pub fn refusal(result: &Result<Opened, Error>) -> Option<(u64, u64)> {
     match result {
         Ok(_) => None,
         Err(Error::Corrupt { segment, offset_bytes, .. }) => Some((*segment, *offset_bytes)),
         Err(Error::Missing { .. }) => Some((0, 0)),
-        Err(other) => panic!("refused without a place: {other}"),
+        Err(other) => panic!("unexpected error: {other}"),
     }
 }
 

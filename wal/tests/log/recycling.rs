@@ -25,7 +25,7 @@ fn recycle_all(log: &mut Log<MemoryDisk>, model: &mut Model) -> usize {
 }
 
 #[test]
-fn recycled_segments_never_show_their_old_records() {
+fn recycled_segments_never_expose_stale_records() {
     let mut stale = 0;
     for seed in 0..20 {
         let disk = MemoryDisk::new(seed);
@@ -69,7 +69,7 @@ fn carried_state_survives_recycling() {
         model.judge(&opened).unwrap();
         assert_eq!(opened.states.len(), 5);
         assert_eq!(opened.states[&4], b"changed");
-        // Not set again: the log knows the state that it found at the head of a segment.
+        // No `set_carry` here: the log remembers state that it found at a segment's head.
         fill(&mut opened.log, &mut model.clone(), &mut random, 2);
     }
 }
@@ -93,7 +93,7 @@ fn a_crash_between_retirements_leaves_no_gap() {
 }
 
 #[test]
-fn a_torn_head_does_not_count() {
+fn a_torn_head_does_not_allow_recycling_carried_state() {
     let mut torn = 0;
     for seed in 0..300 {
         let disk = MemoryDisk::new(seed);
@@ -129,7 +129,7 @@ fn a_torn_head_does_not_count() {
 }
 
 #[test]
-fn an_oldest_segment_without_its_head_is_refused() {
+fn an_oldest_segment_with_an_incomplete_head_is_rejected() {
     let disk = MemoryDisk::new(3);
     let mut random = Random(3);
     let mut model = Model::default();
@@ -150,7 +150,7 @@ fn an_oldest_segment_without_its_head_is_refused() {
 }
 
 #[test]
-fn segments_made_for_smaller_options_are_made_again() {
+fn preallocated_segments_that_are_too_small_are_recreated() {
     let disk = MemoryDisk::new(3);
     let mut random = Random(3);
     let mut model = Model::default();
@@ -160,7 +160,7 @@ fn segments_made_for_smaller_options_are_made_again() {
         log.flush().unwrap();
     }
     model.acknowledge(log.durable());
-    assert_eq!(log.position().segment, 1, "the second one waits");
+    assert_eq!(log.position().segment, 1, "the second segment is still unused");
     log.close().unwrap();
     let larger = Options { segment_bytes: 256 << 10, group_bytes_max: 128 << 10, ..options() };
     let mut opened = open(&disk, &larger).unwrap();
@@ -188,7 +188,7 @@ fn segments_grow_and_shrink_with_use() {
     model.append(&mut log, 0, STATE, b"state".to_vec());
     log.flush().unwrap();
     assert_eq!(sizes(&disk), [128], "hardly used");
-    // A single record that spans all of them.
+    // A single record that spans all segment sizes.
     model.append(&mut log, 0, DATA, random.bytes(3_500_000));
     model.acknowledge(log.flush().unwrap());
     assert_eq!(sizes(&disk)[..13], [[128; 8].as_slice(), &[256; 3], &[512; 2]].concat());

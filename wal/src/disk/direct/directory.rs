@@ -1,4 +1,4 @@
-//! The directory of the logs: creates, locks and lists it.
+//! Creates, locks and lists the WAL directory.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -12,16 +12,16 @@ use super::operation::FILE_MODE;
 use crate::error::Error;
 use crate::segment;
 
-/// A directory of logs that only this process uses.
+/// A WAL directory, locked for exclusive use by this process.
 ///
-/// The lock is on the directory itself, so it ends with the process. The disks of all logs in the
+/// The lock is on the directory itself and is released when the process exits. All logs in the
 /// directory share it.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
     file: File,
-    /// Opened a second time for the lock alone. A ring request on `file` can outlive a killed
-    /// process for a moment, and would keep the lock from the next process.
+    /// A separate descriptor just for the lock. An io_uring request on `file` can briefly outlive a
+    /// killed process, and would lock out the next one.
     _lock: FileLock,
 }
 
@@ -33,15 +33,12 @@ pub struct Directory {
 pub struct FileLock(File);
 
 impl FileLock {
-    /// Locks an open file or directory without waiting.
-    ///
-    /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if it is locked already, also by this process.
+    /// Locks an open file or directory. Fails with [`io::ErrorKind::WouldBlock`] if it is already
+    /// locked, even by this process.
     pub fn try_new(file: File) -> io::Result<FileLock> {
         lock(file.as_raw_fd(), libc::LOCK_NB).map(|()| FileLock(file))
     }
 
-    /// The locked file.
     #[must_use]
     pub fn file(&self) -> &File {
         &self.0
@@ -85,16 +82,12 @@ impl Directory {
         }
     }
 
-    /// The path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The numbers of the logs that have at least one segment here, ascending.
-    ///
-    /// # Errors
-    /// [`Error::Io`] if the directory cannot be read.
+    /// The IDs of the logs that have at least one segment here, in ascending order.
     pub fn logs(&self) -> Result<Vec<u16>, Error> {
         let names = self.names().map_err(|source| {
             Error::io("list directory", self.path.display().to_string(), 0, source)
@@ -131,7 +124,7 @@ impl Directory {
             .open(self.path.join(name))
     }
 
-    /// Whether it is on a file system in memory (tmpfs).
+    /// Whether the directory is on tmpfs.
     pub(super) fn is_in_memory(&self) -> bool {
         let mut found = MaybeUninit::<libc::statfs>::uninit();
         // SAFETY: the call fills the memory that it is given, unless it fails.
@@ -162,7 +155,7 @@ impl Directory {
 /// Takes the exclusive lock of an open file. `how` is 0 or [`libc::LOCK_NB`].
 pub(super) fn lock(file: RawFd, how: i32) -> io::Result<()> {
     loop {
-        // SAFETY: flock uses no memory of ours; a bad descriptor is an error, not undefined behaviour.
+        // SAFETY: flock takes no pointers; a bad descriptor is an error, not undefined behaviour.
         if unsafe { libc::flock(file, libc::LOCK_EX | how) } == 0 {
             return Ok(());
         }
@@ -173,18 +166,17 @@ pub(super) fn lock(file: RawFd, how: i32) -> io::Result<()> {
     }
 }
 
-/// Makes reads and writes of an open file bypass the page cache. Returns whether the file system
-/// supports that. Not done when the file is created: with `O_DIRECT`, that can fail and leave the
-/// file behind.
+/// Sets `O_DIRECT` on an open file and returns whether the file system supports it. This is a
+/// separate step because creating a file with `O_DIRECT` can fail and still leave the file behind.
 pub(super) fn make_direct(file: RawFd) -> bool {
-    // SAFETY: the call uses no memory of ours; a bad descriptor is an error, not undefined behaviour.
+    // SAFETY: the call takes no pointers; a bad descriptor is an error, not undefined behaviour.
     unsafe { libc::fcntl(file, libc::F_SETFL, libc::O_DIRECT) == 0 }
 }
 
 /// Drops the clean pages of a file from the page cache, so that the next read comes from the disk.
 /// After a failed sync, pages that are marked clean may contain bytes that are not on the disk.
 pub(super) fn forget_clean_pages(file: RawFd) {
-    // SAFETY: the call uses no memory of ours. It is only advice, so errors are ignored.
+    // SAFETY: the call takes no pointers. It is only advice, so errors are ignored.
     unsafe { libc::posix_fadvise(file, 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 

@@ -1,5 +1,5 @@
-//! Background jobs on files: create a segment, keep a retired one for reuse, or remove it. A job is
-//! a sequence of operations; this file decides which one comes next.
+//! Background file jobs: creating a segment, keeping a retired one for reuse, or removing it. Each
+//! job is a state machine that issues one operation at a time.
 //!
 //! ```text
 //! new segment   open .new ─▶ allocate ─▶ fill with zeros ─▶ header ─▶ fsync ─▶ rename ─▶ fsync dir
@@ -9,16 +9,14 @@
 //! disk is full                                                                    unlink
 //! ```
 //!
-//! A file is not unlinked at once with all its blocks: on ext4 with `discard`, all durable writes
-//! would wait 14 ms for the 64 MiB of a segment. So the blocks are released in small parts, each
-//! synced before the next. Other jobs can run in between. After a crash, the next start removes the
-//! rest.
+//! Unlinking a whole 64 MiB segment on ext4 with `discard` stalls all durable writes for 14 ms. Its
+//! blocks are therefore freed in small chunks, each synced before the next, and other jobs can run
+//! in between. After a crash, startup removes what is left.
 //!
-//! The disk can be full at any step before the segment gets its name. The unfinished file is then
-//! removed.
+//! The disk can fill up at any step before the rename. The incomplete file is then removed.
 //!
-//! A segment gets its name only when all its blocks were written and are durable. So a commit into
-//! it changes no metadata, and every file with a segment's name has a complete header.
+//! A segment is renamed into place only once all its blocks are written and durable. Commits
+//! therefore change no file metadata, and every file with a segment name has a complete header.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -29,11 +27,10 @@ use super::operation::{Operation, is_unsupported};
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::{is_full, is_temporary};
 
-/// Size of the writes that fill a file with zeros. Small, because the log's own writes wait for
-/// them.
+/// The size of each zero-filling write. Small, because group writes queue behind it.
 pub(super) const FILL_BYTES: usize = 256 << 10;
 
-/// Bytes released at a time. This occupies the disk for 0.4 ms.
+/// Bytes freed per step, which keeps the disk busy for 0.4 ms.
 const RELEASE_BYTES: u64 = 1 << 20;
 
 pub(super) enum Job {
@@ -47,22 +44,21 @@ pub(super) enum Job {
 
 /// A retired file that is kept for a new segment.
 pub(super) struct Spare {
-    /// Its last segment.
+    /// The segment that the file last held.
     pub(super) segment: u64,
     pub(super) name: String,
     pub(super) bytes: u64,
     pub(super) file: OwnedFd,
 }
 
-/// The result of a job.
 pub(super) enum Outcome {
     Prepared { segment: u64, result: io::Result<OwnedFd> },
     Retired { segment: u64, result: io::Result<Option<Spare>> },
 }
 
 impl Outcome {
-    /// Whether no further job may start. If there was no space or no descriptor for a segment,
-    /// nothing is left of it, so jobs continue.
+    /// Whether this failure stops all further jobs. Running out of space or descriptors while
+    /// creating a segment does not, because it leaves nothing behind.
     pub(super) fn is_fatal(&self) -> bool {
         match self {
             Outcome::Prepared { result, .. } => {
@@ -73,7 +69,6 @@ impl Outcome {
     }
 }
 
-/// A job in progress.
 pub(super) struct RunningJob {
     kind: Kind,
     segment: u64,
@@ -84,7 +79,7 @@ pub(super) struct RunningJob {
     file: Option<OwnedFd>,
     header: Buffer,
     zeros: Buffer,
-    /// The error to report after the unfinished file was removed: the disk is full.
+    /// The disk-full error to report once the incomplete file has been removed.
     disk_full: Option<io::Error>,
 }
 
@@ -118,7 +113,8 @@ enum Step {
 }
 
 impl RunningJob {
-    /// Creates the segment `to` of `bytes`, from `spare` or from a new file `from`.
+    /// Creates the segment file `name`, from `spare` if given and otherwise from a new file
+    /// `new_name`.
     pub(super) fn prepare(
         segment: u64,
         bytes: u64,
@@ -148,7 +144,7 @@ impl RunningJob {
         }
     }
 
-    /// Renames the file of a segment to a spare and keeps it open.
+    /// Renames a segment file to a spare and keeps it open.
     pub(super) fn keep_as_spare(
         segment: u64,
         bytes: u64,
@@ -170,8 +166,8 @@ impl RunningJob {
         }
     }
 
-    /// Removes the file `from` of a segment. First renames it to `to`, which is not the name of a
-    /// segment or a spare.
+    /// Removes the segment file `from`. It is first renamed to `to`, which must be neither a
+    /// segment name nor a spare name.
     pub(super) fn remove(
         segment: u64,
         bytes: u64,
@@ -193,8 +189,8 @@ impl RunningJob {
         }
     }
 
-    /// The operation of the current step. It points into `self`, to memory that does not move even
-    /// if `self` is moved.
+    /// The current step's operation. It points to heap memory owned by `self`, so `self` may be
+    /// moved.
     pub(super) fn operation(&self, directory: RawFd) -> Operation {
         let (from, to) = (self.from.as_ptr(), self.to.as_ptr());
         match self.step {
@@ -223,17 +219,19 @@ impl RunningJob {
         Operation::Write { file: self.fd(), offset_bytes, start, bytes, durable: false }
     }
 
-    /// Takes the result of the current step and selects the next. Returns whether there is one.
+    /// Consumes the current step's result and moves to the next step. Returns `false` when the job
+    /// is done.
     pub(super) fn advance(&mut self, result: io::Result<usize>) -> io::Result<bool> {
         let next = match (self.step, result) {
-            // Filling allocates too. Allocating first only finds a full disk earlier and keeps
-            // extents long.
+            // Zero-filling allocates too. `fallocate` only detects a full disk earlier and keeps
+            // extents large.
             (Step::Allocate, Err(error)) if is_unsupported(&error) => Step::Fill { at: 0 },
             (Step::Open, Err(error)) => return Err(error),
-            // Some file systems do not support this. All blocks are then released at once.
+            // Some file systems cannot punch holes. Free all blocks by unlinking instead.
             (Step::Release { .. } | Step::SyncReleased { .. }, Err(_)) => self.unlink(),
             (Step::SyncRename | Step::SyncDirectory, Err(error)) => {
-                // The name has changed already, so this is worse than a full disk.
+                // The rename or unlink has already happened, so this must not be retried like a
+                // full disk.
                 return Err(io::Error::other(format!("sync of the directory: {error}")));
             }
             (Step::Unlink, Err(error)) => return Err(io::Error::other(error)),
@@ -247,7 +245,8 @@ impl RunningJob {
             (_, Err(error)) => return Err(error),
             (Step::Open, Ok(fd)) => {
                 let fd = RawFd::try_from(fd).expect("the kernel returns a descriptor");
-                // SAFETY: the kernel has just opened it for this request; no other code has it.
+                // SAFETY: the kernel just opened this descriptor for this request, so nothing else
+                // owns it.
                 let file = unsafe { OwnedFd::from_raw_fd(fd) };
                 directory::lock(file.as_raw_fd(), libc::LOCK_NB)?;
                 directory::make_direct(file.as_raw_fd());
@@ -286,43 +285,41 @@ impl RunningJob {
         Ok(true)
     }
 
-    /// Whether this job creates a segment.
     pub(super) fn is_prepare(&self) -> bool {
         self.kind == Kind::Prepare
     }
 
-    /// Restarts the creation of a segment. Nothing is left of the attempt that found the disk full.
+    /// Returns the job that retries this creation. The attempt that hit a full disk left nothing
+    /// behind.
     pub(super) fn restart(self) -> Job {
         let RunningJob { segment, bytes, header, .. } = self;
         Job::Prepare { segment, bytes, header }
     }
 
-    /// Whether the rest of the job can wait: the file is removed and only has to release its
+    /// Whether the rest of the job can wait, because all that remains is freeing a removed file's
     /// blocks.
     pub(super) fn can_be_deferred(&self) -> bool {
         matches!(self.step, Step::Release { .. })
     }
 
-    /// Releases the remaining blocks at once.
+    /// Frees all remaining blocks in one step.
     pub(super) fn hurry(&mut self) {
         if self.can_be_deferred() {
             self.step = self.unlink();
         }
     }
 
-    /// Closes the file first, so that the unlink operation frees its blocks, and not a thread of
-    /// ours.
+    /// Closes the file first, so that its blocks are freed by the asynchronous unlink rather than
+    /// by a `close` on our thread.
     fn unlink(&mut self) -> Step {
         self.file = None;
         Step::Unlink
     }
 
-    /// Size of the file.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The result to report when the job has ended with `result`.
     pub(super) fn finish(self, result: io::Result<()>) -> Outcome {
         let segment = self.segment;
         match self.kind {
@@ -356,7 +353,7 @@ fn check_whole(written: usize, bytes: u32) -> io::Result<()> {
 }
 
 fn text(name: &str) -> CString {
-    CString::new(name).expect("our names hold no zero")
+    CString::new(name).expect("file names contain no NUL")
 }
 
 fn owned(name: &CStr) -> String {
@@ -368,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_jobs_continue_after_a_segment_without_a_descriptor() {
+    fn running_out_of_descriptors_does_not_stop_later_jobs() {
         for (code, is_fatal) in [(libc::EMFILE, false), (libc::ENFILE, false), (libc::EIO, true)] {
             let header = Buffer::zeroed(BLOCK_BYTES);
             let mut job = RunningJob::prepare(2, 1 << 20, header, None, "new", "wal");

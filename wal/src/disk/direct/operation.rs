@@ -1,4 +1,4 @@
-//! The file operations of a log, and the interface of the two backends that execute them.
+//! The file operations that a log performs, and the trait for the two backends that execute them.
 
 use std::ffi::c_char;
 use std::io;
@@ -27,7 +27,7 @@ pub(super) enum Operation {
         offset_bytes: u64,
         start: *const u8,
         bytes: u32,
-        /// Whether the bytes must be durable when the operation ends.
+        /// Whether the bytes must be durable on completion.
         durable: bool,
     },
     Sync {
@@ -38,7 +38,7 @@ pub(super) enum Operation {
         directory: RawFd,
         name: *const c_char,
     },
-    /// Allocates or releases blocks. `mode` is that of `fallocate`.
+    /// Allocates or frees blocks. `mode` is passed to `fallocate`.
     Allocate {
         file: RawFd,
         mode: i32,
@@ -56,30 +56,30 @@ pub(super) enum Operation {
     },
 }
 
-// SAFETY: the addresses are used only as the caller of `Backend::start` has promised.
+// SAFETY: the caller of `Backend::start` guarantees that the pointers stay valid.
 unsafe impl Send for Operation {}
 
-/// Executes operations without blocking the caller. They end in any order.
+/// Executes operations without blocking the caller. They complete in any order.
 pub(super) trait Backend: Send {
-    /// Starts an operation. `id` is returned with its result. After an error, the operation counts
-    /// as `under_way` only if a result will follow.
+    /// Starts an operation, whose result is later returned with `id`. If this fails, the operation
+    /// is counted by `under_way` only if a result will still follow.
     ///
     /// # Safety
-    /// All memory and descriptors that `operation` names must stay valid until its result was
-    /// returned by [`Backend::next`].
+    /// All memory and descriptors that `operation` refers to must stay valid until
+    /// [`Backend::next`] has returned its result.
     unsafe fn start(&mut self, id: u64, operation: Operation) -> io::Result<()>;
 
-    /// The id and result of an operation that has ended. If there is none, returns at once without
-    /// a system call; with `wait`, waits if any is running.
+    /// Returns the ID and result of a completed operation. If there is none, returns immediately
+    /// without a system call, or with `wait` blocks while any is in flight.
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>>;
 
-    /// Waits until an operation has ended, at most for `at_most`.
+    /// Waits up to `at_most` for an operation to complete.
     fn wait(&mut self, at_most: Duration) -> io::Result<()>;
 
-    /// Number of operations whose result was not returned yet.
+    /// The number of operations whose result has not been returned yet.
     fn under_way(&self) -> usize;
 
-    /// A blocking eventfd that is signalled whenever an operation has ended.
+    /// A blocking eventfd that is signalled on every completion.
     fn wake_fd(&self) -> RawFd;
 }
 
@@ -88,9 +88,9 @@ pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS))
 }
 
-/// An eventfd that blocks, so that a read through another ring waits instead of failing.
+/// Creates a blocking eventfd, so that a read through another ring waits instead of failing.
 pub(super) fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: the call uses no memory of ours, and no other code has the returned descriptor.
+    // SAFETY: the call takes no pointers, and nothing else owns the returned descriptor.
     unsafe {
         match libc::eventfd(0, libc::EFD_CLOEXEC) {
             -1 => Err(io::Error::last_os_error()),

@@ -1,8 +1,8 @@
-//! The io_uring ring of one log, with an eventfd that signals completions.
+//! The io_uring backend: one ring per log, with an eventfd that signals completions.
 //!
-//! Only the eventfd is registered, so the limit on locked memory does not matter. The ring uses
-//! none of the task-run flags: so completions appear without a system call, and the ring may be
-//! created on one thread and used on another.
+//! Only the eventfd is registered, so the memlock limit does not matter. The ring uses no task-run
+//! flags, so completions appear without a system call and the ring can be created on one thread and
+//! used on another.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -15,17 +15,17 @@ use io_uring::{IoUring, Probe, opcode, squeue, types};
 use super::operation::{Backend, CREATE_FLAGS, FILE_MODE, Operation};
 use crate::error::Error;
 
-/// Entries of the submission queue: enough for two writes, a background job, or the reads at the start.
+/// Submission queue size: enough for two writes and a background job, or for the recovery reads.
 const ENTRIES: u32 = 16;
 
-/// The kernel may refuse to take operations for this time. Then the log fails.
-const REFUSED_MAX: Duration = Duration::from_secs(30);
+/// The log fails if the kernel keeps rejecting submissions for this long.
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A refused operation is submitted again after this time, if the caller waits for it.
+/// The delay before a rejected submission is retried while the caller is blocked on it.
 const AGAIN: Duration = Duration::from_millis(1);
 
-/// The operations that a log needs, with the version of Linux that introduced them.
-const NEEDED: [(u8, &str); 7] = [
+/// The opcodes that a log needs, with the Linux version that introduced each.
+const REQUIRED_OPCODES: [(u8, &str); 7] = [
     (opcode::Read::CODE, "io_uring read (Linux 5.6)"),
     (opcode::Write::CODE, "io_uring write (Linux 5.6)"),
     (opcode::Fsync::CODE, "io_uring fsync (Linux 5.1)"),
@@ -38,15 +38,15 @@ const NEEDED: [(u8, &str); 7] = [
 pub(super) struct Ring {
     ring: IoUring,
     wake: OwnedFd,
-    /// Submitted operations whose completion was not returned yet.
+    /// Submitted operations whose completion has not been returned yet.
     under_way: usize,
-    /// Since when the kernel takes no operations.
+    /// When the kernel started rejecting submissions.
     refused_since: Option<Instant>,
 }
 
 impl Ring {
-    /// # Errors
-    /// [`Error::Unsupported`] if the kernel has no io_uring, forbids it, or lacks an operation.
+    /// Fails with [`Error::Unsupported`] if io_uring is missing or forbidden, or lacks a required
+    /// opcode.
     pub(super) fn new(directory: &str) -> Result<Ring, Error> {
         let unsupported = |what| {
             let directory = directory.to_string();
@@ -56,7 +56,7 @@ impl Ring {
         let mut probe = Probe::new();
         let probed = ring.submitter().register_probe(&mut probe);
         probed.map_err(unsupported("io_uring (Linux 5.11 or newer)"))?;
-        for (code, what) in NEEDED {
+        for (code, what) in REQUIRED_OPCODES {
             if !probe.is_supported(code) {
                 return Err(unsupported(what)(io::ErrorKind::Unsupported.into()));
             }
@@ -67,26 +67,26 @@ impl Ring {
         Ok(Ring { ring, wake, under_way: 0, refused_since: None })
     }
 
-    /// Submits the operations in the queue, and waits until `want` have ended. May return early. An operation that the
-    /// kernel does not take stays in the queue, and [`Backend::next`] submits it again.
+    /// Submits the queued operations and waits for `want` completions; may return early. An
+    /// operation that the kernel rejects stays queued, and [`Backend::next`] resubmits it.
     fn submit(&mut self, want: usize) -> io::Result<()> {
         let entered = self.ring.submit_and_wait(want);
         self.check(entered)
     }
 
-    /// Returns only errors after which the ring cannot be used any more.
+    /// Filters out transient errors, returning only those that make the ring unusable.
     fn check(&mut self, entered: io::Result<usize>) -> io::Result<()> {
         let Err(error) = entered else {
             self.refused_since = None;
             return Ok(());
         };
         match error.raw_os_error() {
-            // The time is over, or the wait was interrupted.
+            // The wait timed out or was interrupted.
             Some(libc::ETIME | libc::EINTR) => Ok(()),
-            // The kernel has no memory for an operation at the moment.
+            // The kernel is temporarily out of memory.
             Some(libc::EAGAIN | libc::EBUSY) => {
                 let since = self.refused_since.get_or_insert_with(Instant::now);
-                if since.elapsed() < REFUSED_MAX { Ok(()) } else { Err(error) }
+                if since.elapsed() < SUBMIT_TIMEOUT { Ok(()) } else { Err(error) }
             }
             _ => Err(error),
         }
@@ -109,8 +109,8 @@ impl Backend for Ring {
                 return Ok(Some((entry.user_data(), result(entry.result()))));
             }
             if !wait || self.under_way == 0 {
-                let has_refused = !self.ring.submission().is_empty();
-                return if has_refused { self.submit(0).map(|()| None) } else { Ok(None) };
+                let has_unsubmitted = !self.ring.submission().is_empty();
+                return if has_unsubmitted { self.submit(0).map(|()| None) } else { Ok(None) };
             }
             self.submit(1)?;
             if self.refused_since.is_some() {

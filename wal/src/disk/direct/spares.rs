@@ -1,9 +1,8 @@
-//! The files of retired segments that are kept for new ones, which then need not be filled with zeros.
+//! The pool of retired segment files. Reusing one for a new segment avoids zero-filling it.
 
 use super::job::Spare;
 
-/// The maximum number of spares. After a checkpoint, several segments are retired together, and then the log needs one
-/// after the other.
+/// A checkpoint retires several segments together, and the log then reuses them one by one.
 const SPARES_MAX: usize = 6;
 
 pub(super) struct Spares {
@@ -29,7 +28,7 @@ impl Spares {
         Some(self.files.remove(index))
     }
 
-    /// Sets the limit for the total size, and takes the files beyond it.
+    /// Sets the limit on the total size, and removes and returns the excess files.
     pub(super) fn limit(&mut self, bytes_max: u64) -> impl Iterator<Item = Spare> {
         self.bytes_max = bytes_max;
         std::iter::from_fn(move || (self.bytes() > bytes_max).then(|| self.files.remove(0)))

@@ -1,8 +1,8 @@
-//! Threads of one log that execute operations with plain system calls, for machines on which
-//! io_uring is missing or forbidden.
+//! The thread pool backend, which uses blocking system calls where io_uring is missing or
+//! forbidden.
 //!
-//! Each operation goes to the thread with the fewest operations. There are as many threads as a
-//! running log has operations in flight, so a write never waits for another operation.
+//! Each operation goes to the least loaded thread. The pool has one thread for each operation that
+//! a running log can have in flight, so a write never queues behind another operation.
 
 use std::ffi::c_void;
 use std::io;
@@ -26,7 +26,7 @@ pub(super) struct Threads {
 }
 
 struct Worker {
-    /// The thread ends when this is dropped.
+    /// The thread exits when this is dropped.
     operations: Sender<(u64, Operation)>,
     under_way: usize,
 }
@@ -38,8 +38,6 @@ struct Ended {
 }
 
 impl Threads {
-    /// # Errors
-    /// If the process cannot have more threads or descriptors.
     pub(super) fn new(log: u16) -> io::Result<Threads> {
         let wake = Arc::new(super::eventfd()?);
         let (sender, ended) = mpsc::channel();
@@ -58,9 +56,9 @@ impl Threads {
 impl Backend for Threads {
     unsafe fn start(&mut self, id: u64, operation: Operation) -> io::Result<()> {
         let worker = self.workers.iter_mut().min_by_key(|worker| worker.under_way);
-        let worker = worker.expect("there are always some");
+        let worker = worker.expect("the pool is not empty");
         let sent = worker.operations.send((id, operation));
-        sent.map_err(|_| io::Error::other("a thread of the log has ended"))?;
+        sent.map_err(|_| io::Error::other("a WAL I/O thread has exited"))?;
         worker.under_way += 1;
         Ok(())
     }
@@ -93,7 +91,7 @@ impl Backend for Threads {
     }
 }
 
-/// Executes the operations that it receives, one after the other.
+/// A worker thread's main loop.
 fn work(
     worker: usize,
     operations: &Receiver<(u64, Operation)>,
@@ -107,8 +105,8 @@ fn work(
             return;
         }
         let one = 1_u64.to_ne_bytes();
-        // SAFETY: eight bytes of ours, and this thread keeps the eventfd open. The call fails only
-        // if the counter is full; the eventfd is readable then.
+        // SAFETY: the buffer is eight bytes long, and this thread keeps the eventfd open. The call
+        // fails only if the counter is full, in which case the eventfd is already readable.
         unsafe { libc::write(wake.as_raw_fd(), one.as_ptr().cast(), one.len()) };
     }
 }

@@ -1,17 +1,18 @@
-//! The faults of the simulated disk, their probabilities, and its random numbers.
+//! Fault injection for the simulated disk: fault kinds, their probabilities and the random number
+//! generator.
 
 use std::io;
 
 /// The ways in which an operation can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It fails at once with EIO. Nothing was written.
+    /// Fails on submission with EIO. Nothing is written.
     Refused,
-    /// It ends with EIO. Any sectors of a write may have been written.
+    /// Completes with EIO. Any subset of a write's sectors may have been written.
     Failed,
-    /// It ends with ENOSPC. The beginning of a write may have been written.
+    /// Completes with ENOSPC. A prefix of a write may have been written.
     Full,
-    /// A write ends early and reports its real length. Other operations fail.
+    /// A short write that reports its actual length. Other operations fail.
     Short,
     /// A write reports success but writes nothing. Other operations fail.
     Lost,
@@ -33,7 +34,7 @@ impl Fault {
         Fault::Flipped,
     ];
 
-    /// Whether the disk reports the fault. Data may be lost only by faults that it does not report.
+    /// Whether the disk reports the fault. Only silent faults are allowed to lose data.
     #[must_use]
     pub fn is_told(self) -> bool {
         !matches!(self, Fault::Lost | Fault::Misdirected | Fault::Flipped)
@@ -50,19 +51,12 @@ impl Fault {
 /// The probability of each fault, in millionths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Odds {
-    /// [`Fault::Refused`].
     pub refused: u32,
-    /// [`Fault::Failed`].
     pub failed: u32,
-    /// [`Fault::Full`].
     pub full: u32,
-    /// [`Fault::Short`].
     pub short: u32,
-    /// [`Fault::Lost`].
     pub lost: u32,
-    /// [`Fault::Misdirected`].
     pub misdirected: u32,
-    /// [`Fault::Flipped`].
     pub flipped: u32,
 }
 

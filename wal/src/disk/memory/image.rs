@@ -1,5 +1,4 @@
-//! One file of the simulated disk: the content that a reader sees, and the part that survives a
-//! power cut.
+//! One file of the simulated disk, tracking both what a reader sees and what survives a power loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,11 +8,11 @@ use super::faults::Random;
 /// The unit that a disk writes completely or not at all.
 pub(super) const SECTOR_BYTES: usize = 512;
 
-/// A file. Copies share memory until they are written to.
+/// A file's contents. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
     safe: Arc<Vec<u8>>,
-    /// Sectors that a reader sees but that a power cut may still lose, by number.
+    /// Sectors that are readable but not yet durable, by sector number.
     unsafe_sectors: BTreeMap<usize, Vec<u8>>,
 }
 
@@ -47,8 +46,8 @@ impl Image {
         }
     }
 
-    /// Writes part of a write that was interrupted: nothing, all, its beginning, or any sectors.
-    /// Without `safe`, a power cut may still lose it.
+    /// Simulates a torn write: nothing, everything, a prefix or a random subset of the sectors is
+    /// written. Unless `safe` is set, a power loss may still undo it.
     pub(super) fn tear(&mut self, at: usize, bytes: &[u8], safe: bool, random: &mut Random) {
         let shape = random.below(4);
         let whole_until = random.below(1 + (bytes.len() / SECTOR_BYTES) as u64) as usize;
@@ -65,7 +64,7 @@ impl Image {
         }
     }
 
-    /// A power cut: each sector that is not durable is written or lost.
+    /// Simulates a power loss: each sector that is not durable is either written or lost.
     pub(super) fn cut_power(&mut self, random: &mut Random) {
         for (sector, content) in std::mem::take(&mut self.unsafe_sectors) {
             if random.coin() {
@@ -74,7 +73,6 @@ impl Image {
         }
     }
 
-    /// Makes everything durable that a reader sees.
     pub(super) fn sync(&mut self) {
         for (sector, content) in std::mem::take(&mut self.unsafe_sectors) {
             self.write_sector(sector, &content, true);
