@@ -1,4 +1,4 @@
-//! The command line. It is checked here once, so that the other modules can rely on it.
+//! Command-line parsing and validation. Other modules assume that the arguments are valid.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::watch::WatchPlan;
 use crate::worker::{Pacing, Plan};
 use crate::workload::{Kind, Mix, Settings, Tag};
 
-/// Creates load on any etcd v3 endpoint and measures it.
+/// Load generator and benchmark for any etcd v3 endpoint.
 ///
-/// A preset is a load with other defaults; all flags can change it.
+/// A preset is a load with different defaults, which any flag can override.
 ///
-/// Exit code: 0 success; 1 the load could not run; 2 wrong command line; 3 requests failed or had
-/// no answer, --rate was not reached, or --sweep found no rate; 4 an acknowledged write was lost,
+/// Exit codes: 0 success; 1 the load could not run; 2 invalid command line; 3 requests failed or
+/// timed out, --rate was not reached, or --sweep found no rate; 4 an acknowledged write was lost,
 /// changed or out of order, or a watcher missed an event.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cored-loadgen", version, args_override_self = true)]
@@ -32,7 +32,7 @@ pub struct Args {
     #[arg(value_enum)]
     pub load: Load,
 
-    /// Servers, as host:port; connections use them in turn
+    /// Servers, as host:port; connections are assigned round-robin
     #[arg(long, value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
     pub endpoints: Vec<String>,
 
@@ -44,12 +44,12 @@ pub struct Args {
     #[arg(long, env = "ETCDCTL_USER", hide_env_values = true)]
     pub user: Option<String>,
 
-    /// Password of --user, which then is only the name
+    /// Password for --user, which is then just the name
     #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     pub password: Option<String>,
 
-    /// Maximum number of requests in flight [default: 1; with --rate enough for answers that take
-    /// 100 ms]
+    /// Maximum number of requests in flight [default: 1; with --rate, enough for a latency of 100
+    /// ms]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub clients: Option<u32>,
 
@@ -61,7 +61,7 @@ pub struct Args {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub threads: u32,
 
-    /// Open loop: requests per second, sent even if earlier ones have no answer yet
+    /// Open loop: requests per second, sent without waiting for earlier responses
     #[arg(long)]
     pub rate: Option<f64>,
 
@@ -81,23 +81,23 @@ pub struct Args {
     #[arg(long, value_parser = parse_duration)]
     pub warmup: Option<Duration>,
 
-    /// How long to wait for the last answers, and for the server when reading back
+    /// How long to wait for outstanding responses, and for the server when reading back
     #[arg(long, value_parser = parse_duration, default_value = "10s")]
     pub patience: Duration,
 
-    /// Shares of a mix, as put=60,range=40
+    /// Percentages for the mix load, such as put=60,range=40
     #[arg(long)]
     pub mix: Option<Mix>,
 
-    /// Length of a key in bytes, the prefix included
+    /// Key size in bytes, including the prefix
     #[arg(long, default_value_t = 8)]
     pub key_size: usize,
 
-    /// The beginning of every key
+    /// Prefix of every key
     #[arg(long, default_value = "")]
     pub key_prefix: String,
 
-    /// Length of a value in bytes
+    /// Value size in bytes
     #[arg(long, default_value_t = 256)]
     pub val_size: usize,
 
@@ -110,7 +110,7 @@ pub struct Args {
     #[arg(
         long,
         default_value = "uniform",
-        help = "How keys are chosen: uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own (each client has one), latest (writes in order, reads mostly of the newest)"
+        help = "How keys are chosen: uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own (each client has one), latest (sequential writes, reads favour recent keys)"
     )]
     pub key_space: Shape,
 
@@ -122,7 +122,7 @@ pub struct Args {
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
     pub limit: i64,
 
-    /// Read without a leader's confirmation
+    /// Use serializable instead of linearizable reads
     #[arg(long)]
     pub serializable: bool,
 
@@ -138,7 +138,7 @@ pub struct Args {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub fill_txn: u64,
 
-    /// Time to live of the leases, in seconds; more if --rate lets clients renew them too rarely for that
+    /// Lease TTL in seconds; raised if --rate is too low to renew the leases in time
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(i64).range(1..))]
     pub lease_ttl: i64,
 
@@ -155,20 +155,20 @@ pub struct Args {
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
 
-    /// Read back everything that was acknowledged
+    /// Read back and check all acknowledged writes after the run
     #[arg(long)]
     pub verify: bool,
 
     /// Find the highest rate at which p99 stays below --slo: doubles from --rate (or 1000), then
-    /// narrows it down to 5 %
+    /// bisects to within 5 %
     #[arg(long, conflicts_with_all = ["requests", "verify", "hlog"])]
     pub sweep: bool,
 
-    /// The limit for p99 (since due) of --sweep
+    /// The p99 response time limit for --sweep
     #[arg(long, value_parser = parse_duration, default_value = "10ms")]
     pub slo: Duration,
 
-    /// Process ids of servers on this machine, to report their processor time and memory
+    /// PIDs of servers on this machine, to report their CPU time and memory
     #[arg(long, value_delimiter = ',')]
     pub server_pid: Vec<u32>,
 
@@ -176,11 +176,11 @@ pub struct Args {
     #[arg(long)]
     pub json: Option<PathBuf>,
 
-    /// Write the result to this file as a web page with charts, which needs no other files
+    /// Write the result to this file as a self-contained HTML page with charts
     #[arg(long)]
     pub html: Option<PathBuf>,
 
-    /// Compare with the result of an earlier run, a file that --json wrote
+    /// Compare with an earlier result written by --json
     #[arg(long)]
     pub baseline: Option<PathBuf>,
 
@@ -188,24 +188,22 @@ pub struct Args {
     #[arg(long)]
     pub hlog: Option<PathBuf>,
 
-    /// Do not print the progress
+    /// Do not print progress
     #[arg(long)]
     pub quiet: bool,
 
-    /// The command line itself, without passwords.
+    /// The command line with passwords redacted.
     #[arg(skip)]
     pub command: String,
 }
 
 impl Args {
-    /// Parses a command line, which begins with the name of the program.
-    ///
-    /// # Errors
-    /// An explanation for the user. Also the texts of --help and --version.
+    /// Parses a command line that starts with the binary name. As usual with clap, --help and
+    /// --version are returned as errors.
     pub fn read(words: &[String]) -> Result<Args, clap::Error> {
         let mut args = Args::try_parse_from(words)?;
         if let Some((load, flags)) = args.load.preset() {
-            // The last of two equal flags counts, so the user's come after those of the preset.
+            // The last occurrence of a flag wins, so the user's flags go after the preset's.
             let own = words.iter().skip(1).map(String::as_str);
             let all = ["cored-loadgen"].into_iter().chain(flags.split_whitespace()).chain(own);
             args = Args { load, ..Args::try_parse_from(all)? };
@@ -214,9 +212,9 @@ impl Args {
         Ok(args)
     }
 
-    /// The same load with this rate, as one step of --sweep. Unless --duration is given, a step is
-    /// long enough for 2,000 requests (but at most two minutes), and for a load 5 % above the limit
-    /// to build up a delay of --slo.
+    /// The arguments for one --sweep step at this rate. Unless --duration is given, a step lasts
+    /// long enough for 2,000 requests (at most two minutes), and for a 5 % overload to build up a
+    /// delay of --slo.
     #[must_use]
     pub fn step(&self, rate_per_s: u64) -> Args {
         let rate_per_s = rate_per_s as f64;
@@ -228,10 +226,7 @@ impl Args {
         }
     }
 
-    /// The job that the arguments describe.
-    ///
-    /// # Errors
-    /// An explanation for the user if they contradict each other.
+    /// Builds the job, or returns a user-facing message if the arguments conflict.
     pub fn job(&self) -> Result<Job, String> {
         self.check()?;
         let settings = Arc::new(self.settings()?);
@@ -270,11 +265,13 @@ impl Args {
 
     fn check(&self) -> Result<(), String> {
         let writes = match (self.load, &self.mix) {
-            (Load::Mix, None) => return Err("a mix needs --mix, as put=60,range=40".to_owned()),
+            (Load::Mix, None) => {
+                return Err("a mix needs --mix, such as put=60,range=40".to_owned());
+            }
             (Load::Mix, Some(mix)) => {
                 mix.kinds().any(|kind| !matches!(kind, Kind::Range | Kind::LeaseKeepalive))
             }
-            (_, Some(_)) => return Err("--mix is for the load named mix".to_owned()),
+            (_, Some(_)) => return Err("--mix applies only to the mix load".to_owned()),
             (load, None) => !matches!(load, Load::Range | Load::LeaseKeepalive),
         };
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate <= 1e9)) {
@@ -283,7 +280,7 @@ impl Args {
         if self.load == Load::Fill
             && (self.rate.is_some() || self.requests.is_some() || self.warmup.is_some())
         {
-            return Err("a fill ends with the last of --keys and runs as fast as it can: \
+            return Err("fill writes all --keys as fast as it can and then stops: \
                         no --rate, --requests or --warmup"
                 .to_owned());
         }
@@ -310,7 +307,7 @@ impl Args {
             Load::Delete => Mix::only(Kind::Delete),
             Load::LeaseKeepalive => Mix::only(Kind::LeaseKeepalive),
             Load::Fill => Mix::only(Kind::Fill),
-            // Only `Mix` is left: presets were replaced by their loads before.
+            // Only `Mix` remains, because `Args::read` has already expanded presets.
             _ => self.mix.clone().ok_or("a mix needs --mix")?,
         };
         let shape = if self.load == Load::Fill { Shape::Sequential } else { self.key_space };
@@ -361,21 +358,21 @@ impl Args {
     }
 }
 
-/// The number of clients that a rate needs: each has one request in flight, for up to `ANSWER_S`.
+/// The number of clients needed to sustain a rate, if each request takes up to `LATENCY_S`.
 fn clients_for(rate_per_s: Option<f64>) -> u32 {
-    const ANSWER_S: f64 = 0.1;
-    rate_per_s.map_or(1, |rate| (rate * ANSWER_S).clamp(10.0, 100_000.0) as u32)
+    const LATENCY_S: f64 = 0.1;
+    rate_per_s.map_or(1, |rate| (rate * LATENCY_S).clamp(10.0, 100_000.0) as u32)
 }
 
-/// The time to live, in seconds, that lets `clients` renew their leases in turn: three times as long as a turn of all
-/// takes, because arrivals and kinds of requests can be random.
+/// A lease TTL in seconds that `clients` can keep up with: three times a full round of renewals,
+/// because arrivals and request kinds can be random.
 fn lease_ttl_for(rate_per_s: Option<f64>, clients: u32, mix: &Mix) -> i64 {
     let renewals_per_s = rate_per_s.map(|rate| rate * mix.share(Kind::LeaseKeepalive));
-    let turn_s = renewals_per_s.filter(|rate| *rate > 0.0).map(|rate| f64::from(clients) / rate);
-    turn_s.map_or(0, |turn_s| (3.0 * turn_s).ceil() as i64)
+    let round_s = renewals_per_s.filter(|rate| *rate > 0.0).map(|rate| f64::from(clients) / rate);
+    round_s.map_or(0, |round_s| (3.0 * round_s).ceil() as i64)
 }
 
-/// The command line as one would type it, but without passwords: reports contain it.
+/// The shell-quoted command line for reports, with passwords redacted.
 fn shown(words: &[String]) -> String {
     let mut out = "cored-loadgen".to_owned();
     let mut before = "";
@@ -402,9 +399,9 @@ fn shown(words: &[String]) -> String {
     out
 }
 
-/// Reads 500ms, 10s, 2m or 1h.
+/// Parses a duration such as 500ms, 10s, 2m or 1h.
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text} is not a time such as 500ms, 10s, 2m or 1h");
+    let wrong = || format!("{text} is not a duration such as 500ms, 10s, 2m or 1h");
     let unit_at = text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(wrong)?;
     let (number, unit) = text.split_at(unit_at);
     let number: f64 = number.parse().map_err(|_| wrong())?;
@@ -441,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_is_sound() {
+    fn the_clap_definition_is_valid() {
         use clap::CommandFactory;
         Args::command().debug_assert();
     }
@@ -491,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn invalid_arguments_are_rejected() {
         for line in [
             "mix",
             "put --mix put=100",
@@ -548,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_units() {
+    fn durations_require_a_unit() {
         assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));

@@ -1,4 +1,4 @@
-//! Compares the result of a run with that of an earlier one. Both are the JSON that scripts read.
+//! Compares a run's JSON result with that of an earlier run.
 
 use std::fmt::Write;
 use std::io;
@@ -8,16 +8,16 @@ use serde_json::{Value, json};
 
 use crate::report::short;
 
-/// The compared numbers of each kind: the title, the path, and whether more is better.
-const OF_KIND: [(&str, &str, bool); 5] = [
+/// The metrics compared per operation kind: title, JSON pointer, and whether higher is better.
+const KIND_METRICS: [(&str, &str, bool); 5] = [
     ("per s", "/per_s", true),
     ("p50 ms", "/response_ms/p50", false),
     ("p99 ms", "/response_ms/p99", false),
     ("p99.9 ms", "/response_ms/p999", false),
     ("max ms", "/response_ms/max", false),
 ];
-/// The compared numbers of the whole run.
-const OF_RUN: [(&str, &str, bool); 2] = [
+/// The metrics compared for the run as a whole.
+const RUN_METRICS: [(&str, &str, bool); 2] = [
     ("server µs per op", "/cpu/server_us_per_op", false),
     ("highest rate", "/sweep/highest_per_s", true),
 ];
@@ -37,14 +37,11 @@ struct Row {
 }
 
 impl Baseline {
-    /// Reads a file that --json has written.
-    ///
-    /// # Errors
-    /// If the file cannot be read or contains something else.
+    /// Reads a file written by --json.
     pub fn read(path: &Path) -> io::Result<Baseline> {
         let result: Value = serde_json::from_slice(&std::fs::read(path)?)?;
         if !result["kinds"].is_object() {
-            return Err(io::Error::other("not a result that --json has written"));
+            return Err(io::Error::other("not a result written by --json"));
         }
         Ok(Baseline { name: path.display().to_string(), result })
     }
@@ -63,25 +60,26 @@ impl Baseline {
                 }
             };
         for (kind, now) in now["kinds"].as_object().into_iter().flatten() {
-            for number in OF_KIND {
+            for number in KIND_METRICS {
                 compare(kind, &self.result["kinds"][kind], now, number);
             }
         }
-        for number in OF_RUN {
+        for number in RUN_METRICS {
             compare("", &self.result, now, number);
         }
         rows
     }
 
-    /// The settings that differ. If there are any, so may the results.
+    /// Lists the settings that differ, since they may explain different results.
     fn differences(&self, now: &Value) -> Vec<String> {
         let settings = now["load"].as_object().into_iter().flatten();
-        let of_load = settings
+        let load_settings = settings
             .filter(|(name, _)| !["endpoints", "seed"].contains(&name.as_str()))
             .map(|(name, now)| (name.as_str(), &self.result["load"][name], now));
-        let of_run = ["version", "machine"].map(|name| (name, &self.result[name], &now[name]));
-        of_load
-            .chain(of_run)
+        let run_settings =
+            ["version", "machine"].map(|name| (name, &self.result[name], &now[name]));
+        load_settings
+            .chain(run_settings)
             .filter(|(_, before, now)| before != now)
             .map(|(name, before, now)| {
                 let text = |value: &Value| match value {
@@ -93,7 +91,7 @@ impl Baseline {
             .collect()
     }
 
-    /// The comparison for people.
+    /// Formats the comparison for the terminal.
     #[must_use]
     pub fn table(&self, now: &Value) -> String {
         let mut out =
@@ -109,7 +107,7 @@ impl Baseline {
         out
     }
 
-    /// The comparison for the page, with the earlier result.
+    /// The comparison and the earlier result, for the HTML page.
     #[must_use]
     pub fn json(&self, now: &Value) -> Value {
         let row = |row: &Row| {
@@ -131,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_numbers_are_compared_and_other_settings_named() {
+    fn shared_metrics_are_compared_and_differing_settings_listed() {
         let result = |per_s: f64, clients: u32| {
             json!({
                 "version": "1", "load": {"clients": clients, "seed": per_s},

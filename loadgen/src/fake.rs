@@ -1,5 +1,5 @@
-//! A small server with the parts of etcd's API that the load uses. It can violate its guarantees on
-//! purpose: the tests check that the load generator detects that.
+//! A fake server implementing the parts of the etcd API that the load generator uses. It can
+//! violate etcd's guarantees on purpose, so that tests can check that this is detected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,20 +29,20 @@ use tokio::time::Instant;
 
 use crate::wire::frame;
 
-/// Each field but the last selects operations: 3 means every third one, 0 none.
+/// Faults to inject. All fields but the last are periods: 3 means every third put, 0 never.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// Puts that are acknowledged but not stored.
     pub lose_puts: u64,
-    /// Puts that are refused with an error.
+    /// Puts that are rejected with an error.
     pub refuse_puts: u64,
-    /// Puts that are never answered.
+    /// Puts that never get a response.
     pub hang_puts: u64,
     /// Puts whose event one watcher never gets.
     pub drop_events: u64,
     /// Puts whose event one watcher gets twice.
     pub repeat_events: u64,
-    /// Puts that are answered in a second, one after the other. 0 for all at once.
+    /// Serializes puts and limits them to this rate. 0 means unlimited.
     pub puts_per_s: u32,
 }
 
@@ -57,13 +57,13 @@ impl Fake {
     /// Starts a server with these faults on a free port.
     pub fn start(faults: Faults) -> Fake {
         let (stop, stopped) = oneshot::channel();
-        let (tell, told) = mpsc::channel();
+        let (address_tx, address_rx) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let serve = async {
                 let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-                tell.send(listener.local_addr().unwrap()).unwrap();
+                address_tx.send(listener.local_addr().unwrap()).unwrap();
                 let store =
                     Rc::new(RefCell::new(Store { revision: 1, faults, ..Store::default() }));
                 loop {
@@ -76,7 +76,7 @@ impl Fake {
             };
             tokio::task::LocalSet::new().block_on(&runtime, until_stopped);
         });
-        Fake { address: told.recv().unwrap(), stop: Some(stop), thread: Some(thread) }
+        Fake { address: address_rx.recv().unwrap(), stop: Some(stop), thread: Some(thread) }
     }
 }
 
@@ -98,7 +98,7 @@ struct Store {
     watchers: Vec<Watcher>,
     leases: i64,
     puts: u64,
-    /// When the last put is answered, if they are answered one after the other.
+    /// When the last queued put completes, if puts are rate-limited.
     busy_until: Option<Instant>,
     faults: Faults,
 }
@@ -110,14 +110,13 @@ struct Watcher {
     events: queue::UnboundedSender<WatchResponse>,
 }
 
-/// The answer to a call.
 enum Answer {
     Reply(Bytes),
     Error(&'static str),
     Silence,
 }
 
-fn is_turn(every: u64, count: u64) -> bool {
+fn is_nth(every: u64, count: u64) -> bool {
     every > 0 && count.is_multiple_of(every)
 }
 
@@ -132,7 +131,7 @@ impl Store {
 
     fn put(&mut self, request: PutRequest) {
         self.puts += 1;
-        if is_turn(self.faults.lose_puts, self.puts) {
+        if is_nth(self.faults.lose_puts, self.puts) {
             return;
         }
         let kv = KeyValue {
@@ -142,8 +141,8 @@ impl Store {
             ..KeyValue::default()
         };
         self.keys.insert(request.key, kv.clone());
-        let drops = is_turn(self.faults.drop_events, self.puts);
-        let repeats = is_turn(self.faults.repeat_events, self.puts);
+        let drops = is_nth(self.faults.drop_events, self.puts);
+        let repeats = is_nth(self.faults.repeat_events, self.puts);
         let mut is_first = true;
         for watcher in &self.watchers {
             if !covers(&watcher.key, &watcher.range_end, &kv.key) {
@@ -163,8 +162,8 @@ impl Store {
         }
     }
 
-    /// When a put that arrives now is answered.
-    fn take_turn(&mut self) -> Option<Instant> {
+    /// Queues a put behind the rate limit and returns when it will complete.
+    fn reserve_slot(&mut self) -> Option<Instant> {
         let each = Duration::from_secs(1).checked_div(self.faults.puts_per_s)?;
         let now = Instant::now();
         self.busy_until = Some(self.busy_until.map_or(now, |busy| busy.max(now)) + each);
@@ -214,13 +213,13 @@ impl Store {
         let reply = match path.rsplit('/').next() {
             Some("Put") => {
                 let count = self.puts + 1;
-                if is_turn(self.faults.refuse_puts, count) {
+                if is_nth(self.faults.refuse_puts, count) {
                     self.puts = count;
                     return Answer::Error("etcdserver: too many requests");
                 }
                 self.revision += 1;
                 self.put(PutRequest::decode(message).unwrap());
-                if is_turn(self.faults.hang_puts, count) {
+                if is_nth(self.faults.hang_puts, count) {
                     return Answer::Silence;
                 }
                 frame(&PutResponse { header: self.header(), ..PutResponse::default() })
@@ -264,20 +263,20 @@ async fn call(request: Request<RecvStream>, mut respond: SendResponse<Bytes>, st
     }
     let Some(message) = incoming.next().await else { return };
     if path.ends_with("/Put") {
-        let turn = store.borrow_mut().take_turn();
-        if let Some(turn) = turn {
-            tokio::time::sleep_until(turn).await;
+        let slot = store.borrow_mut().reserve_slot();
+        if let Some(slot) = slot {
+            tokio::time::sleep_until(slot).await;
         }
     }
-    let answer = store.borrow_mut().unary(&path, message);
-    let (status, message) = match &answer {
+    let outcome = store.borrow_mut().unary(&path, message);
+    let (status, message) = match &outcome {
         Answer::Silence => return std::future::pending().await,
         Answer::Reply(_) => ("0", ""),
         Answer::Error(message) => ("8", *message),
     };
     // Errors are ignored: the client may have closed the connection.
     let Ok(mut send) = respond.send_response(head, false) else { return };
-    if let Answer::Reply(reply) = answer {
+    if let Answer::Reply(reply) = outcome {
         drop(send.send_data(reply, false));
     }
     let mut trailers = HeaderMap::new();
@@ -288,7 +287,7 @@ async fn call(request: Request<RecvStream>, mut respond: SendResponse<Bytes>, st
 
 async fn keep_alive(mut incoming: Incoming, mut send: SendStream<Bytes>) {
     while let Some(message) = incoming.next().await {
-        // The request is not decoded: every lease is answered with the same time to live.
+        // The request is not decoded, because every lease gets the same TTL.
         drop(message);
         let reply = LeaseKeepAliveResponse { ttl: 60, ..LeaseKeepAliveResponse::default() };
         if send.send_data(frame(&reply), false).is_err() {

@@ -1,4 +1,4 @@
-//! A run over time, for charts: a bounded number of points, however long the run is.
+//! A run's time series for the charts. The number of points is bounded, however long the run is.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use crate::record::KindRecord;
 use crate::usage::Spent;
 
-/// When there are more points, pairs of them are merged.
+/// Beyond this many points, adjacent pairs are merged.
 const POINTS_MAX: usize = 240;
 /// Latencies are counted in bands. Band `i` begins at `BAND_NS` × 2^(i / 4).
 const BAND_NS: f64 = 500.0;
 const BANDS_PER_DOUBLING: f64 = 4.0;
-/// A shorter sample does not get its own point: its rate would be random.
+/// A shorter sample is merged into the previous point, because its rate would be too noisy.
 const SAMPLE_MIN: Duration = Duration::from_millis(500);
 
 /// The points of a run, in order.
@@ -42,7 +42,7 @@ impl Default for History {
 }
 
 impl History {
-    /// Adds what was measured for `length` from `start`, and the processor time of that time.
+    /// Adds the measurements and CPU time of the interval of `length` from `start`.
     pub fn add(&mut self, start: Duration, length: Duration, record: &KindRecord, spent: Spent) {
         let bands = bands(&record.response);
         let point = Point { start, length, ok: record.ok, failed: record.failed, spent, bands };
@@ -67,7 +67,7 @@ impl History {
         }
     }
 
-    /// The points for the page. Bands before the first latency are left out.
+    /// The points for the HTML page. Leading empty bands are omitted.
     #[must_use]
     pub fn json(&self) -> Value {
         let point = |point: &Point| {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_rest_joins_the_point_before_it() {
+    fn a_short_sample_is_merged_into_the_previous_point() {
         let mut history = History::default();
         let record = Record::new(1).total();
         for (start_ms, length_ms) in [(0, 3), (3, 1000), (1003, 1000), (2003, 20)] {

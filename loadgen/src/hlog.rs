@@ -1,5 +1,5 @@
-//! The `.hlog` file: one histogram of response times per kind and second, in the format of
-//! HdrHistogram's tools. Values are nanoseconds.
+//! Writes an HdrHistogram interval log (`.hlog`): one response time histogram per operation kind
+//! and second, in nanoseconds.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -11,7 +11,6 @@ use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
 use crate::record::Record;
 
-/// An open `.hlog` file.
 pub struct Hlog {
     file: BufWriter<File>,
     serializer: V2DeflateSerializer,
@@ -19,10 +18,7 @@ pub struct Hlog {
 }
 
 impl Hlog {
-    /// Creates the file. Its time starts now.
-    ///
-    /// # Errors
-    /// If the file cannot be created.
+    /// Creates the file, with the current time as its start time.
     pub fn create(path: &Path, names: Vec<&'static str>) -> io::Result<Hlog> {
         let mut file = BufWriter::new(File::create(path)?);
         let mut serializer = V2DeflateSerializer::new();
@@ -34,10 +30,7 @@ impl Hlog {
         Ok(Hlog { file, serializer, names })
     }
 
-    /// Adds what was measured in the interval of `length` from `start`.
-    ///
-    /// # Errors
-    /// If writing fails.
+    /// Appends the histograms for the interval of `length` from `start`.
     pub fn append(&mut self, start: Duration, length: Duration, record: &Record) -> io::Result<()> {
         let mut log =
             IntervalLogWriterBuilder::new().begin_log_with(&mut self.file, &mut self.serializer)?;
@@ -57,7 +50,7 @@ mod tests {
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
     #[test]
-    fn histograms_can_be_read_by_the_format_s_own_reader() {
+    fn hdrhistogram_can_read_the_file() {
         let directory = std::env::temp_dir().join(format!("loadgen-hlog-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
         let path = directory.join("a.hlog");

@@ -1,4 +1,4 @@
-//! The names of the keys, and the ways to choose one.
+//! Key names and key distributions.
 
 use std::ops::Range;
 use std::str::FromStr;
@@ -17,17 +17,14 @@ pub struct KeyNames {
 }
 
 impl KeyNames {
-    /// Names of `len_bytes` bytes for the numbers `0..=count`. The last one is used only as the end
-    /// of a range.
-    ///
-    /// # Errors
-    /// If too few digits are left beside the prefix.
+    /// Names of `len_bytes` bytes for the numbers `0..=count`; the last is only used as a range
+    /// end. Fails if the prefix leaves too few digits.
     pub fn new(prefix: &str, len_bytes: usize, count: u64) -> Result<KeyNames, String> {
         let digits = len_bytes.saturating_sub(prefix.len());
         let needed = count.max(1).ilog10() as usize + 1;
         if digits < needed {
             return Err(format!(
-                "{count} keys need {needed} digits, but --key-size {len_bytes} leaves {digits} beside the prefix"
+                "{count} keys need {needed} digits, but --key-size {len_bytes} leaves {digits} after the prefix"
             ));
         }
         Ok(KeyNames { prefix: prefix.as_bytes().to_vec(), digits })
@@ -55,7 +52,7 @@ impl KeyNames {
     }
 }
 
-/// The ways to choose a key, as named on the command line.
+/// The key distribution, as named on the command line.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Shape {
     /// All keys equally often.
@@ -63,10 +60,10 @@ pub enum Shape {
     /// The key of rank k is chosen in proportion to 1/k^exponent. Ranks are spread over the
     /// numbers.
     Zipf {
-        /// How much the first ranks are preferred.
+        /// The skew towards the first ranks.
         exponent: f64,
     },
-    /// All clients together use the keys in order, and start again after the last.
+    /// The clients share one cursor, which wraps around after the last key.
     Sequential,
     /// Most requests use the first few keys, which share a prefix; the others are uniform.
     Hot {
@@ -82,7 +79,7 @@ pub enum Shape {
     Latest,
 }
 
-/// The usual choice, also of YCSB.
+/// The customary exponent, also used by YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
 
 impl FromStr for Shape {
@@ -111,11 +108,11 @@ impl FromStr for Shape {
                 if (0.0..=100.0).contains(&percent) && keys > 0 {
                     Ok(Shape::Hot { percent, keys })
                 } else {
-                    Err(format!("{text}: per cent from 0 to 100, then at least one key"))
+                    Err(format!("{text}: expected a percentage from 0 to 100 and at least one key"))
                 }
             }
             _ => Err(format!(
-                "{text} is none of uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own, latest"
+                "{text} is not one of uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own, latest"
             )),
         }
     }
@@ -125,8 +122,7 @@ fn argument<T: FromStr>(text: Option<&&str>, default: T) -> Result<T, String> {
     text.map_or(Ok(default), |text| text.parse().map_err(|_| format!("{text} is not a number")))
 }
 
-/// Chooses key numbers in `0..count`. Clones share only the counter of the
-/// shapes that use keys in order.
+/// Chooses key numbers in `0..count`. Clones share only the cursor of the sequential distributions.
 #[derive(Clone, Debug)]
 pub struct KeyPicker {
     shape: Shape,
@@ -156,13 +152,12 @@ impl KeyPicker {
         KeyPicker { shape, count, next: Arc::default(), zipf, scatter }
     }
 
-    /// How many keys there are.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The next unused numbers in order, at most `keys`. `None` after the last one.
+    /// Takes up to `keys` consecutive unused numbers. Returns `None` once all are used.
     pub fn take_run(&self, keys: u64) -> Option<Range<u64>> {
         let start = self.next.fetch_add(keys.max(1), Ordering::Relaxed);
         (start < self.count).then(|| start..(start + keys.max(1)).min(self.count))
@@ -285,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes_are_read_with_their_defaults() {
+    fn distributions_are_parsed_with_their_defaults() {
         assert_eq!("uniform".parse(), Ok(Shape::Uniform));
         assert_eq!("zipf".parse(), Ok(Shape::Zipf { exponent: 0.99 }));
         assert_eq!("zipf:1.2".parse(), Ok(Shape::Zipf { exponent: 1.2 }));

@@ -1,17 +1,16 @@
 //! A load generator for any server with the etcd v3 API.
 //!
-//! In a *closed loop*, each client sends its next request when it has the answer to the last one:
-//! this shows how much the server can do. In an *open loop*, a schedule decides when each request
-//! is due, independent of earlier answers: this shows what users see at a given rate. For an open
-//! loop, two latencies are reported: the *response time* since the request was due, and the
-//! *service time* since it was sent.
+//! In a *closed loop*, each client sends its next request when the previous response arrives, which
+//! measures the server's maximum throughput. In an *open loop*, a schedule decides when each
+//! request is due regardless of earlier responses, which measures the latency that users see at a
+//! given rate. An open loop reports two latencies: the *response time* since the request was due,
+//! and the *service time* since it was sent.
 //!
 //! Each thread has its own single-threaded executor, connections, clients and histograms. Threads
 //! share only a few counters. The coordinator collects the histograms once per second.
 //!
-//! With `--verify`, every client notes which writes were acknowledged, and all of them are read
-//! back after the run. With the load `watch`, every watcher counts its events, and none may be
-//! missing.
+//! With `--verify`, every client records its acknowledged writes, and all of them are read back
+//! after the run. With the `watch` load, every watcher checks that it misses no event.
 //!
 //! The modules are listed in reading order: arguments, run, clients, connections, results.
 

@@ -1,4 +1,4 @@
-//! What can be sent: single kinds of requests, and presets that imitate known users of a store.
+//! The available loads: single request kinds, and presets that imitate well-known workloads.
 
 use clap::ValueEnum;
 
@@ -9,19 +9,19 @@ pub enum Load {
     Put,
     /// Read a key, or --range-keys consecutive ones
     Range,
-    /// Write a key if it has not changed since this client last saw it, otherwise read it
+    /// Compare-and-swap: write a key if unchanged since this client last saw it, otherwise read it
     TxnCas,
     /// Delete single keys
     Delete,
     /// Renew leases, one per client
     LeaseKeepalive,
-    /// Several of these, with the shares of --mix
+    /// A mix of the above, in the proportions of --mix
     Mix,
     /// Write each of --keys once, then stop
     Fill,
     /// Write while --watchers watch all keys (a single one unless --keys is given)
     Watch,
-    /// Preset: 5,000 nodes of Kubernetes renew their leases, each every ten seconds
+    /// Preset: 5,000 Kubernetes nodes each renew their lease every ten seconds
     K8sNodes,
     /// Preset: 1,000 watchers of a configuration that changes 20 times per second
     ConfigWatch,
@@ -33,16 +33,16 @@ pub enum Load {
     YcsbB,
     /// Preset YCSB C: only reads
     YcsbC,
-    /// Preset YCSB D: 95 % reads, mostly of the newest keys, 5 % writes
+    /// Preset YCSB D: 95 % reads, mostly of recent keys, 5 % writes
     YcsbD,
     /// Preset YCSB E: 95 % ranges of 50 keys, 5 % writes
     YcsbE,
-    /// Preset YCSB F: half reads, half reads that a write follows
+    /// Preset YCSB F: half reads, half read-modify-writes
     YcsbF,
 }
 
 impl Load {
-    /// The load and the flags that a preset stands for.
+    /// The load and flags that a preset expands to.
     #[must_use]
     pub fn preset(self) -> Option<(Load, String)> {
         let ycsb = |flags: &str| {

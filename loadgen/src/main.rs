@@ -1,5 +1,5 @@
-//! The program: reads the command line, runs the load, verifies it on request, and prints the
-//! result.
+//! The `cored-loadgen` binary: parses the command line, runs the load, optionally verifies it, and
+//! prints the result.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -22,7 +22,7 @@ use cored_loadgen::workload::Tag;
 
 /// The load could not run.
 const EXIT_UNABLE: u8 = 1;
-/// The command line is wrong. clap uses the same code.
+/// Invalid command line. clap uses the same code.
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
@@ -55,7 +55,7 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::File { name, source }
 }
 
-/// A file for a result. `-` is the standard output.
+/// An output file. `-` means stdout.
 struct Output<'a> {
     path: &'a Path,
     file: Box<dyn Write>,
@@ -77,8 +77,8 @@ impl Output<'_> {
 
 fn measure(args: &Args) -> Result<u8, Error> {
     let job = args.job().map_err(Error::Usage)?;
-    // Open the files first, so that a wrong path is reported before a long run. The baseline may be
-    // the file that will be replaced.
+    // Open the files first, so that a bad path is reported before a long run. Read the baseline
+    // before creating the outputs, since it may be one of them.
     let baseline = match &args.baseline {
         Some(path) => Some(Baseline::read(path).map_err(file_error(path))?),
         None => None,
@@ -135,7 +135,7 @@ fn measure(args: &Args) -> Result<u8, Error> {
     Ok(report.exit_code())
 }
 
-/// Runs the load at different rates. Returns the last run, which is at the rate that was found.
+/// Runs a sweep. Also returns the last run, which is at the rate that was found.
 fn find_highest_rate(args: &Args, screen: &mut Screen) -> Result<(Job, Measured, Sweep), Error> {
     let mut sweep = Sweep::new(args.slo, args.rate);
     let mut last = None;

@@ -1,6 +1,6 @@
-//! Decides when a client may send its next request. In a closed loop, at once. In an open loop,
-//! when the schedule says that one is due; if it was due earlier, at once, and latency counts from
-//! the due time.
+//! Decides when a client may send its next request: immediately in a closed loop, and when the
+//! schedule says so in an open loop. An overdue request is sent immediately, and its latency is
+//! measured from its due time.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -19,35 +19,31 @@ use tokio::sync::Notify;
 
 use crate::schedule::Schedule;
 
-/// The times that all threads use.
+/// The phases of a run, shared by all threads.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeline {
-    /// The load begins.
     pub load_start: Instant,
-    /// Measuring begins. Only requests that are due from now on count.
+    /// The end of the warm-up. Only requests due from this time on are measured.
     pub window_start: Instant,
-    /// No request is due from now on. In the far future if a number of requests ends the load.
+    /// No request is due after this. In the far future if the run is limited by a request count.
     pub window_end: Instant,
 }
 
-/// Tells clients when to send, and since when the request was due.
+/// Tells clients when to send, and when each request was due.
 #[derive(Clone, Debug)]
 pub enum Pace {
-    /// Each client sends when it has its last answer, up to a number of requests (counted from
-    /// `window_start`).
+    /// Each client sends as soon as it has its previous response.
     Closed {
-        /// The times of the run.
         timeline: Timeline,
-        /// Requests that all threads together may still send.
+        /// The remaining request budget, shared by all threads and counted from `window_start`.
         left: Option<Arc<AtomicI64>>,
     },
-    /// By a schedule.
+    /// Clients follow a schedule.
     Open(Rc<Pacer>),
 }
 
 impl Pace {
-    /// Waits until a request may be sent. Returns the time at which it was due, or `None` if the
-    /// load has ended.
+    /// Waits until a request may be sent. Returns its due time, or `None` once the load is over.
     pub async fn next(&self) -> Option<Instant> {
         match self {
             Pace::Closed { timeline, left } => {
@@ -79,8 +75,8 @@ pub struct Pacer {
     idle: Notify,
 }
 
-/// How long the pacer waits before it checks again while all clients are busy. A client that
-/// becomes free takes a due request without the pacer.
+/// The pacer's poll interval while all clients are busy. A client that becomes free takes a due
+/// request without waiting for the pacer.
 const BACKLOG_PAUSE: Duration = Duration::from_micros(500);
 
 impl Pacer {
@@ -124,10 +120,8 @@ impl Pacer {
         }
     }
 
-    /// Wakes clients when requests are due, until the load ends. Runs beside the clients.
-    ///
-    /// # Errors
-    /// If the kernel refuses a timer.
+    /// Wakes clients as requests become due, until the load is over. Must run concurrently with the
+    /// clients.
     pub async fn run(&self) -> io::Result<()> {
         let timer = Timer::new()?;
         while !self.is_over() {
@@ -145,8 +139,8 @@ impl Pacer {
         Ok(())
     }
 
-    /// Calls `note` for each request that was due in the window but not sent, with its age at the
-    /// end of the load.
+    /// Calls `note` with the age, at the end of the load, of each request that was due in the
+    /// window but never sent.
     pub fn drain_unsent(&self, mut note: impl FnMut(Duration)) {
         if self.left.is_some() {
             return;
@@ -162,8 +156,8 @@ impl Pacer {
     }
 }
 
-/// A timer with the kernel's precision. tokio's timer has ticks of a millisecond, which would add
-/// to every latency of an open loop.
+/// A high-resolution timer. tokio's timer has millisecond ticks, which would add to every open-loop
+/// latency.
 struct Timer {
     timer: TimerFd,
     readable: AsyncFd<File>,
@@ -259,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_requests_ends_either_loop() {
+    fn a_request_limit_stops_both_open_and_closed_loops() {
         let forever = timeline(Duration::from_secs(3600));
         let left = || Some(Arc::new(AtomicI64::new(3)));
         let closed = Pace::Closed { timeline: forever, left: left() };

@@ -1,4 +1,4 @@
-//! The result as a web page: a single file without references to other files, which can be shared.
+//! Renders the result as a self-contained HTML page.
 
 use serde_json::json;
 
@@ -8,7 +8,7 @@ use crate::report::Report;
 /// The page without its data. Its script draws the charts.
 const TEMPLATE: &str = include_str!("page.html");
 
-/// The page for a report. `summary` is the result as the terminal shows it.
+/// Renders the page. `summary` is the terminal output.
 #[must_use]
 pub fn page(report: &Report, baseline: Option<&Baseline>, summary: &str) -> String {
     let result = report.json();
@@ -17,7 +17,7 @@ pub fn page(report: &Report, baseline: Option<&Baseline>, summary: &str) -> Stri
         "baseline": baseline.map(|baseline| baseline.json(&result)),
         "result": result,
     });
-    // An error text may contain the end of a script.
+    // An error message could contain `</script>`.
     let data = data.to_string().replace('<', "\\u003c");
     let summary = summary.replace('&', "&amp;").replace('<', "&lt;");
     let (head, rest) = TEMPLATE.split_once("{{summary}}").expect("a place for the summary");

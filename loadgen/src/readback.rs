@@ -1,5 +1,4 @@
-//! Reads all written keys back after a run, in requests of bounded size. `verify` decides whether
-//! they are right.
+//! Reads back all written keys after a run, in bounded requests. The `verify` module checks them.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -14,36 +13,32 @@ use crate::keyspace::KeyNames;
 use crate::verify::{Acknowledged, Verdict, read_tag};
 use crate::wire::frame;
 
-/// Maximum size of the values in one answer.
+/// Maximum total value size per response.
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of keys in one answer, including keys in between that are not ours.
+/// Maximum number of keys per response, including keys in the range that this run did not write.
 const PIECE_KEYS_MAX: u64 = 1000;
 
-/// What to read, and how.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadBackPlan<'a> {
-    /// The server to ask.
     pub endpoint: &'a Endpoint,
-    /// The user to log in as.
     pub login: Option<&'a Login>,
-    /// The names of the keys.
     pub names: &'a KeyNames,
-    /// Length of the values.
     pub value_len_bytes: usize,
-    /// Whether the values contain the number of their write.
+    /// Whether each value starts with a tag that identifies its write.
     pub tagged: bool,
-    /// How long a request may fail before this gives up: the server may be restarting.
+    /// How long to retry a failing request, since the server may be restarting.
     pub patience: Duration,
 }
 
-/// Compares the stored keys with the acknowledged writes.
-///
-/// # Errors
-/// If a request still fails after `patience`.
-pub async fn read_back(plan: ReadBackPlan<'_>, notes: &Acknowledged) -> Result<Verdict, CallError> {
+/// Compares the stored keys with the acknowledged writes. Fails if a request keeps failing for
+/// `patience`.
+pub async fn read_back(
+    plan: ReadBackPlan<'_>,
+    acknowledged: &Acknowledged,
+) -> Result<Verdict, CallError> {
     let mut caller = Caller::new(Connection::new(plan.endpoint, plan.login.cloned()));
-    let mut verdict = notes.verdict();
-    let numbers = notes.key_numbers();
+    let mut verdict = acknowledged.verdict();
+    let numbers = acknowledged.key_numbers();
     let keys_max = (PIECE_BYTES_MAX / plan.value_len_bytes.max(1)).max(1) as u64;
     let mut rest = &numbers[..];
     while let Some(&first) = rest.first() {
@@ -56,7 +51,7 @@ pub async fn read_back(plan: ReadBackPlan<'_>, notes: &Acknowledged) -> Result<V
         for &number in piece {
             while found.next_if(|&(other, _)| other < number).is_some() {}
             let here = found.next_if(|&(other, _)| other == number).map(|(_, what)| what);
-            notes.check(number, here, plan.tagged, &mut verdict);
+            acknowledged.check(number, here, plan.tagged, &mut verdict);
         }
     }
     Ok(verdict)
@@ -79,7 +74,7 @@ async fn ask(
         match caller.unary(Rpc::Range, request.clone()).await {
             Ok(reply) => break reply,
             Err(error) if Instant::now() >= deadline => return Err(error),
-            // A refused connection has already waited, an answer with an error has not.
+            // A refused connection has already backed off, but an error response has not.
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     };

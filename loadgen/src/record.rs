@@ -7,13 +7,13 @@ use hdrhistogram::Histogram;
 
 use crate::workload::Answer;
 
-/// Shorter latencies count as this.
+/// Shorter latencies are clamped to this.
 const LATENCY_MIN_NS: u64 = 500;
-/// Longer latencies count as this.
+/// Longer latencies are clamped to this.
 const LATENCY_MAX_NS: u64 = 600_000_000_000;
 /// Three significant digits: an error below 0.1 %.
 const DIGITS: u8 = 3;
-/// Maximum number of different error texts. Further ones are counted together.
+/// Maximum number of distinct error messages. Further ones are counted as "other".
 const ERROR_TEXTS_MAX: usize = 20;
 
 /// An empty histogram of nanoseconds.
@@ -26,18 +26,16 @@ pub fn latencies() -> Histogram<u64> {
 /// The results of one kind of operation.
 #[derive(Clone, Debug)]
 pub struct KindRecord {
-    /// Time from when the operation was due until its answer, in nanoseconds: the latency that a
-    /// user sees.
+    /// Nanoseconds from when the operation was due until its response: the latency that a user
+    /// sees.
     pub response: Histogram<u64>,
-    /// Time from sending until the answer. Equal to `response` in a closed loop.
+    /// Nanoseconds from sending until the response. Equal to `response` in a closed loop.
     pub service: Histogram<u64>,
-    /// Successful operations.
     pub ok: u64,
-    /// Operations that failed.
     pub failed: u64,
-    /// Keys in the answers.
+    /// Keys returned in responses.
     pub keys: u64,
-    /// Answers without effect: a failed compare or an expired lease.
+    /// Operations that had no effect: a failed compare or an expired lease.
     pub refused: u64,
 }
 
@@ -53,7 +51,6 @@ impl KindRecord {
         }
     }
 
-    /// Adds another record.
     pub fn add(&mut self, other: &KindRecord) {
         const ALIKE: &str = "all histograms have the same bounds";
         self.response.add(&other.response).expect(ALIKE);
@@ -70,12 +67,11 @@ impl KindRecord {
 pub struct Record {
     /// In the order of the mix.
     pub kinds: Vec<KindRecord>,
-    /// Error texts with their counts.
+    /// Error messages and how often each occurred.
     pub errors: BTreeMap<String, u64>,
 }
 
 impl Record {
-    /// An empty record of `kinds` kinds.
     #[must_use]
     pub fn new(kinds: usize) -> Record {
         Record { kinds: vec![KindRecord::new(); kinds], errors: BTreeMap::new() }
@@ -98,7 +94,7 @@ impl Record {
         record.ok += times;
     }
 
-    /// Records a failed operation. Its latency does not count.
+    /// Records a failed operation, without its latency.
     pub fn failed(&mut self, kind: usize, error: &str) {
         self.kinds[kind].failed += 1;
         self.count_error(error, 1);
@@ -140,7 +136,7 @@ impl Record {
         total
     }
 
-    /// Resets everything but keeps the memory.
+    /// Resets all counts but keeps the allocations.
     pub fn clear(&mut self) {
         for kind in &mut self.kinds {
             kind.response.reset();

@@ -1,4 +1,4 @@
-//! The results of a run, for people (a table) and for scripts (JSON), and the exit code.
+//! Formats a run's results as a table or as JSON, and derives the exit code.
 
 use std::fmt::Write;
 use std::time::{Duration, UNIX_EPOCH};
@@ -17,21 +17,18 @@ use crate::worker::Pacing;
 /// The results of a run, ready to be printed.
 #[derive(Debug)]
 pub struct Report<'a> {
-    /// The job.
     pub job: &'a Job,
-    /// The measurements.
     pub measured: &'a Measured,
     /// The result of reading back, if requested.
     pub verdict: Option<&'a Verdict>,
-    /// The search that the run ended, if requested.
+    /// The sweep that this run concluded, if any.
     pub sweep: Option<&'a Sweep>,
-    /// The command line.
     pub command: &'a str,
 }
 
 impl Report<'_> {
-    /// 0 for success, 3 if requests failed, the rate was not reached or a search found none, 4 if a
-    /// guarantee was violated.
+    /// 0 on success; 3 if requests failed, the rate was not reached, or a sweep found no rate; 4 if
+    /// a guarantee was violated.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         let is_good = match self.sweep {
@@ -53,22 +50,22 @@ impl Report<'_> {
             || self.measured.tally.is_some_and(|tally| !tally.is_good())
     }
 
-    /// Whether a request failed or had no answer, or a guarantee was violated.
+    /// Whether a request failed or timed out, or a guarantee was violated.
     pub(crate) fn has_failures(&self) -> bool {
         self.is_broken()
             || self.measured.record.kinds.iter().any(|kind| kind.failed > 0)
             || self.measured.outcome.unanswered > 0
     }
 
-    /// Whether the rate of an open loop was not reached: more than 1 % of the requests that were
-    /// due were not sent. A few that are due just before the end do not count.
+    /// Whether an open loop fell behind its rate, leaving more than 1 % of the due requests unsent.
+    /// The tolerance covers requests that become due just before the end.
     fn is_behind(&self) -> bool {
         let sent: u64 = self.measured.record.kinds.iter().map(|kind| kind.ok + kind.failed).sum();
         let unsent = self.measured.outcome.unsent;
         unsent > 0 && unsent * 100 > sent + unsent
     }
 
-    /// The result for people.
+    /// The human-readable result.
     #[must_use]
     pub fn table(&self) -> String {
         let mut out = self.heading();
@@ -160,7 +157,7 @@ impl Report<'_> {
         let total = self.measured.record.total();
         if total.keys > 0 {
             let rate = per_second(total.keys, self.measured.window);
-            let _ = writeln!(out, "keys in answers {} ({} a second)", total.keys, grouped(rate));
+            let _ = writeln!(out, "keys in responses {} ({} a second)", total.keys, grouped(rate));
         }
         if total.refused > 0 {
             let _ = writeln!(out, "failed compares or expired leases {}", total.refused);
@@ -175,7 +172,7 @@ impl Report<'_> {
         for (pid, memory) in self.job.server_pids.iter().zip(&self.measured.resident_kib) {
             if let Some((now, peak)) = memory {
                 let _ =
-                    writeln!(out, "memory of {pid}: {} MiB, at most {} MiB", now >> 10, peak >> 10);
+                    writeln!(out, "memory of {pid}: {} MiB, peak {} MiB", now >> 10, peak >> 10);
             }
         }
     }
@@ -186,7 +183,7 @@ impl Report<'_> {
             let _ = writeln!(out, "{times} × {error}");
         }
         if outcome.unanswered > 0 {
-            let _ = writeln!(out, "{} requests had no answer", outcome.unanswered);
+            let _ = writeln!(out, "{} requests got no response", outcome.unanswered);
         }
         if outcome.unsent > 0 {
             let _ = writeln!(
@@ -197,7 +194,7 @@ impl Report<'_> {
         }
         let is_range = |(name, kind): &(_, KindRecord)| *name == "range" && kind.ok > 0;
         if self.rows().iter().any(|row| is_range(row) && row.1.keys == 0) {
-            out.push_str("no range found a key: write them first with the load fill\n");
+            out.push_str("no range found a key: run the fill load first\n");
         }
         if self.is_behind() {
             let _ = writeln!(
@@ -225,7 +222,7 @@ impl Report<'_> {
         }
     }
 
-    /// The result for scripts. The names of the fields contain the units.
+    /// The machine-readable result. Field names include their units.
     #[must_use]
     pub fn json(&self) -> Value {
         let (plan, measured) = (&self.job.plan, self.measured);
@@ -289,7 +286,7 @@ impl Report<'_> {
         self.job.plan.pacing != Pacing::Closed
     }
 
-    /// Processor time per operation. For `watch` per event, since there are few puts.
+    /// CPU time per operation, or per event for `watch`, which has few puts.
     fn cost(&self) -> Option<Cost> {
         let spent = self.measured.spent?;
         let kinds = &self.measured.record.kinds;
@@ -326,8 +323,8 @@ fn quantiles(latency: &Histogram<u64>) -> Value {
     })
 }
 
-/// Milliseconds at the quantiles 1 − 2^(−i / 2) for i = 0, 1, 2 and so on, up to the longest latency.
-/// So every part of the tail has as many points as the one before it.
+/// Latencies in milliseconds at the quantiles 1 − 2^(−i / 2) for i = 0, 1, 2, … up to the maximum,
+/// which samples the tail evenly on a log scale.
 fn curve(latency: &Histogram<u64>) -> Vec<f64> {
     let ends = (latency.len().max(1) as f64).log2() * 2.0;
     let quantiles = (0..=ends.ceil() as i32).map(|i| 1.0 - 0.5_f64.powf(f64::from(i) / 2.0));
@@ -353,7 +350,7 @@ pub(crate) fn short(number: f64) -> String {
     }
 }
 
-/// A whole number with separators between thousands.
+/// Formats an integer with thousands separators.
 pub(crate) fn grouped(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut out = String::new();

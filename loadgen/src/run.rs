@@ -19,22 +19,21 @@ use crate::usage::{Spent, Usage, resident_kib};
 use crate::watch::{EVENTS, Goal, WatchCounts, WatchPlan, WatcherThread};
 use crate::worker::{ClientThread, Outcome, Plan, ThreadStats};
 
-/// Time between the start signal and the first request, so that every thread has received the
-/// signal.
-const LEAD: Duration = Duration::from_millis(20);
-/// End of a load that ends after a number of requests or when all keys are written.
+/// The delay between the start signal and the first request, so that every thread receives the
+/// signal in time.
+const START_DELAY: Duration = Duration::from_millis(20);
+/// The duration used for loads that stop after a request count or once all keys are written.
 const FAR_AWAY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Time between two progress reports.
+/// The progress report interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Everything that runs at the same time.
+/// The clients and watchers of one run.
 #[derive(Clone, Debug)]
 pub struct Job {
-    /// The clients.
     pub plan: Arc<Plan>,
-    /// The watchers of what the clients write.
+    /// Watchers on the keys that the clients write.
     pub watch: Option<Arc<WatchPlan>>,
-    /// Servers on this machine whose processor time and memory are reported.
+    /// Local servers whose CPU time and memory are reported.
     pub server_pids: Vec<u32>,
 }
 
@@ -46,8 +45,8 @@ impl Job {
         kinds.chain(self.watch.iter().map(|_| "event")).collect()
     }
 
-    /// The part of a record that one number shall stand for: the events if there are watchers,
-    /// otherwise the sum. The failures are always those of all kinds.
+    /// The headline figures of a record: the events if there are watchers, otherwise the sum of all
+    /// kinds. Failures always cover all kinds.
     #[must_use]
     pub fn main_part(&self, record: &Record) -> KindRecord {
         let total = record.total();
@@ -62,16 +61,11 @@ impl Job {
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// A client or watcher could not connect.
-    #[error("the load cannot begin: {0}")]
+    #[error("cannot start the load: {0}")]
     Begin(#[source] CallError),
     /// A system call failed.
     #[error("{what}: {source}")]
-    Machine {
-        /// The attempted operation.
-        what: &'static str,
-        /// The error of the operating system.
-        source: io::Error,
-    },
+    Machine { what: &'static str, source: io::Error },
     /// A thread panicked and has printed the reason.
     #[error("a load thread failed")]
     Panicked,
@@ -95,17 +89,17 @@ pub struct Progress<'a> {
 /// The results of a run.
 #[derive(Debug)]
 pub struct Measured {
-    /// All requests that were due in the window.
+    /// All requests that were due in the measurement window.
     pub record: Record,
     /// When the load began.
     pub begun: SystemTime,
     /// Length of the window.
     pub window: Duration,
-    /// The window over time.
+    /// The window's time series.
     pub history: History,
-    /// Processor time in the window; `None` if a server had ended before.
+    /// CPU time used in the window; `None` if a server exited early.
     pub spent: Option<Spent>,
-    /// Resident memory of each server in KiB: at the end, and its maximum.
+    /// Each server's final and peak resident memory, in KiB.
     pub resident_kib: Vec<Option<(u64, u64)>>,
     /// The final results of the client threads.
     pub outcome: Outcome,
@@ -113,7 +107,6 @@ pub struct Measured {
     pub tally: Option<WatchCounts>,
 }
 
-/// The role of a thread.
 #[derive(Clone, Debug)]
 enum Role {
     Clients(Arc<Plan>, u32),
@@ -137,10 +130,8 @@ enum Message {
     Panicked,
 }
 
-/// Runs `job` to its end. Calls `report` about once per second, and once more at the end.
-///
-/// # Errors
-/// See [`RunError`]. Failed requests are part of the result, not errors.
+/// Runs `job` to completion, calling `report` about once per second and once more at the end.
+/// Failed requests are part of the result, not errors.
 pub fn run(
     job: &Job,
     report: &mut dyn FnMut(&Progress) -> io::Result<()>,
@@ -179,7 +170,6 @@ pub fn run(
     Coordinator::new(job, all_stats, messages).observe(starts, report)
 }
 
-/// The coordinator.
 struct Coordinator<'a> {
     job: &'a Job,
     timeline: Timeline,
@@ -187,11 +177,11 @@ struct Coordinator<'a> {
     messages: Receiver<Message>,
     goal: watch::Sender<Option<Goal>>,
     total: Record,
-    /// An empty record that is exchanged for that of each thread in turn.
+    /// An empty record that is swapped with each thread's record in turn.
     scratch: Record,
     history: History,
     reported_at: Instant,
-    /// Processor times at the last report; `None` if a server had ended.
+    /// CPU times at the last report; `None` if a server had exited.
     usage: Option<Usage>,
     answered: u64,
     opened: Option<Usage>,
@@ -206,7 +196,7 @@ impl<'a> Coordinator<'a> {
         messages: Receiver<Message>,
     ) -> Coordinator<'a> {
         let kinds = job.names().len();
-        let load_start = Instant::now() + LEAD;
+        let load_start = Instant::now() + START_DELAY;
         let window_start = load_start + job.plan.warmup;
         let window_end = window_start + job.plan.duration.unwrap_or(FAR_AWAY);
         Coordinator {
@@ -237,7 +227,7 @@ impl<'a> Coordinator<'a> {
         for start in starts {
             let signal =
                 Start { timeline: self.timeline, left: left.clone(), goal: self.goal.subscribe() };
-            // If a thread has ended, the loop below notices it.
+            // If a thread has exited, the loop below detects it.
             drop(start.send(signal));
         }
         let begun = SystemTime::now();
@@ -250,7 +240,7 @@ impl<'a> Coordinator<'a> {
                     outcome.add(*one);
                     (clients_done, done) = (clients_done + 1, done + 1);
                     if clients_done == self.job.plan.threads {
-                        self.writers_are_done();
+                        self.on_writers_done();
                     }
                 }
                 Ok(Message::WatchersDone(one)) => {
@@ -283,7 +273,7 @@ impl<'a> Coordinator<'a> {
         })
     }
 
-    /// Time until the next report or the next end of a phase.
+    /// Time until the next report or phase change.
     fn until_next(&self) -> Duration {
         let mut next = self.reported_at + INTERVAL;
         if self.opened.is_none() {
@@ -313,7 +303,7 @@ impl<'a> Coordinator<'a> {
         }
     }
 
-    fn writers_are_done(&mut self) {
+    fn on_writers_done(&mut self) {
         if self.job.watch.is_none() {
             self.close();
         }
@@ -357,7 +347,7 @@ impl<'a> Coordinator<'a> {
     }
 }
 
-/// Sends messages to the coordinator, also when the thread panics.
+/// Sends messages to the coordinator, and reports a panic when dropped early.
 struct MessageSender {
     channel: Sender<Message>,
     is_done: bool,
@@ -366,7 +356,7 @@ struct MessageSender {
 impl MessageSender {
     fn send(&mut self, message: Message) {
         self.is_done = !matches!(message, Message::Ready);
-        // The coordinator no longer receives if another thread has failed.
+        // The coordinator stops receiving once another thread has failed.
         drop(self.channel.send(message));
     }
 }
@@ -379,7 +369,6 @@ impl Drop for MessageSender {
     }
 }
 
-/// The main function of a thread.
 fn run_thread(
     role: Role,
     stats: Arc<ThreadStats>,

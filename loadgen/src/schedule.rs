@@ -1,5 +1,5 @@
-//! When operations are due in an open loop. This is fixed before anything is sent, so that a slow
-//! server cannot reduce the load. Times are nanoseconds since the start of the load.
+//! The due times of open-loop operations, in nanoseconds since the start of the load. They do not
+//! depend on responses, so a slow server cannot reduce the offered load.
 
 use crate::random::Random;
 
@@ -13,7 +13,7 @@ pub enum Arrivals {
     Poisson,
 }
 
-/// The due times of one thread's share of an open loop, in order. It never ends.
+/// The infinite sequence of due times for one thread's share of an open loop.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     arrivals: Arrivals,
@@ -26,8 +26,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Share number `share` of `shares` equal parts of `rate_per_s` operations per second. With
-    /// even arrivals, all shares together are evenly spaced too.
+    /// The schedule for part `share` of `shares` equal parts of `rate_per_s`. With even arrivals,
+    /// the parts interleave to be evenly spaced overall.
     #[must_use]
     pub fn new(
         arrivals: Arrivals,
@@ -120,8 +120,8 @@ mod tests {
         assert!((0.38..0.41).contains(&share), "{share}");
     }
 
-    /// Coordinated omission: if a server that answers in 1 ms stops once for a second, not one
-    /// request but all that were due meanwhile must show a high latency.
+    /// Coordinated omission: if a server stalls for a second, every request that was due during the
+    /// stall must show a high latency, not just one.
     #[test]
     fn a_pause_of_the_server_delays_everything_that_was_due_meanwhile() {
         let mut schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::new(0, 0));
@@ -138,8 +138,8 @@ mod tests {
             waited_over_100_ms += u32::from(now_ns - due_ns > 100_000_000);
         }
         assert_eq!(service_over_100_ms, 1, "a closed loop would see one slow request");
-        // 1,000 requests were due during the stop. The backlog shrinks by 1,000 per second until
-        // 100 are left.
+        // 1,000 requests became due during the stall. The backlog then shrinks by 1,000 per second,
+        // and the delay exceeds 100 ms until 100 are left.
         assert!((1_750..=1_850).contains(&waited_over_100_ms), "{waited_over_100_ms}");
     }
 }

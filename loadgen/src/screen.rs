@@ -1,5 +1,4 @@
-//! The progress of a run on the standard error: on a terminal a few lines that are drawn again
-//! every second, elsewhere one line per second.
+//! Shows a run's progress on stderr: a live display on a terminal, otherwise one line per second.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -8,14 +7,13 @@ use std::io::{self, IsTerminal, Write as _};
 use crate::report::{grouped, milliseconds, per_second};
 use crate::run::Progress;
 
-/// The seconds that the small chart of the rate shows.
+/// How many seconds the rate sparkline covers.
 const SECONDS_SHOWN: usize = 40;
 
-/// Where the progress is shown.
 #[derive(Debug)]
 pub struct Screen {
     style: Style,
-    /// Lines on the terminal that the next ones replace.
+    /// The number of terminal lines that the next redraw overwrites.
     lines: usize,
     rates: VecDeque<f64>,
     failed: u64,
@@ -29,7 +27,7 @@ enum Style {
 }
 
 impl Screen {
-    /// A screen if the standard error is a terminal that can move its cursor.
+    /// Uses the live display if stderr is a terminal with cursor movement.
     #[must_use]
     pub fn new(quiet: bool) -> Screen {
         let can_move = std::env::var_os("TERM").is_some_and(|term| term != "dumb");
@@ -54,14 +52,14 @@ impl Screen {
         }
     }
 
-    /// Prints a line that stays.
+    /// Prints a permanent line.
     pub fn note(&mut self, line: &str) {
         if !matches!(self.style, Style::Quiet) {
             self.replace(&format!("{line}\n"));
         }
     }
 
-    /// Removes the lines that would be drawn again, so that the summary takes their place.
+    /// Erases the live display to make room for the summary.
     pub fn clear(&mut self) {
         self.replace("");
     }
@@ -71,7 +69,8 @@ impl Screen {
             0 => String::new(),
             lines => format!("\x1b[{lines}A\x1b[J"),
         };
-        // In one write, so that it does not flicker. A closed terminal is no reason to stop.
+        // A single write avoids flicker. Errors are ignored, because a closed terminal must not
+        // stop the run.
         drop(io::stderr().write_all(format!("{up}{text}").as_bytes()));
     }
 
@@ -110,7 +109,6 @@ fn bars(rates: &VecDeque<f64>) -> String {
     rates.iter().map(|rate| BARS[(rate / highest * 7.0).round() as usize]).collect()
 }
 
-/// The progress line of one second.
 fn progress_line(progress: &Progress) -> String {
     let total = progress.record.total();
     let rate = per_second(progress.answered, progress.interval);
@@ -120,7 +118,8 @@ fn progress_line(progress: &Progress) -> String {
         line.push_str("  warm-up");
         return line;
     }
-    // With a backlog, all answers of a second may belong to requests that were due in the warm-up.
+    // With a backlog, all responses in this second may be for requests that were due during the
+    // warm-up.
     if total.response.is_empty() {
         return line;
     }
@@ -145,7 +144,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_drawn_second_has_the_numbers_of_a_line() {
+    fn the_live_display_and_the_plain_line_show_the_same_numbers() {
         let mut record = Record::new(1);
         record.answered(0, 2_000_000, 1_000_000, &Answer::default());
         record.failed(0, "no");

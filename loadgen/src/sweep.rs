@@ -1,5 +1,5 @@
-//! The search for the highest rate at which p99 stays below a limit: doubles the rate until it is
-//! too high, then halves the gap. It decides only which rate to try next, and runs nothing.
+//! Searches for the highest rate at which p99 stays below a limit, by doubling the rate until it
+//! fails and then bisecting. This module only picks the next rate; it runs nothing.
 
 use std::fmt::{self, Write};
 use std::time::Duration;
@@ -11,25 +11,24 @@ use crate::run::{Job, Measured};
 
 /// The first rate, unless --rate is given.
 const FIRST_PER_S: u64 = 1000;
-/// The search ends when the gap is this part of the rate.
+/// The search stops when the gap is at most this fraction of the rate.
 const GAP: f64 = 0.05;
-/// Where the search gives up, if a server answers differently each time.
+/// The search gives up after this many runs, in case the results are too noisy to converge.
 const RUNS_MAX: usize = 60;
 /// Higher rates are not tried.
 const RATE_MAX_PER_S: u64 = 500_000_000;
-/// Above this use of its threads, the load generator may be the reason for high latencies.
+/// Above this CPU utilization, the load generator itself may be causing the high latencies.
 const BUSY: f64 = 0.9;
 
 /// A run at one rate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Step {
-    /// Requests per second.
     pub rate_per_s: u64,
     /// Response time.
     pub p99_ns: u64,
     /// Whether p99 was below the limit and all requests succeeded.
     pub holds: bool,
-    /// The load generator's processor time, as a part of what its threads could use.
+    /// The load generator's CPU utilization, as a fraction of its threads' capacity.
     pub own_use: f64,
 }
 
@@ -60,7 +59,7 @@ impl Sweep {
         Sweep { slo, first_per_s, steps: Vec::new() }
     }
 
-    /// Adds the run at the rate that [`Sweep::next_rate`] has returned.
+    /// Records the run at the rate that [`Sweep::next_rate`] returned.
     pub fn add(&mut self, rate_per_s: u64, job: &Job, measured: &Measured) -> Step {
         let report = Report { job, measured, verdict: None, sweep: None, command: "" };
         let p99_ns = job.main_part(&measured.record).response.value_at_quantile(0.99);
@@ -75,8 +74,8 @@ impl Sweep {
         step
     }
 
-    /// The rate to try next, or `None` at the end. A run that fails is repeated, since something
-    /// else may have disturbed it. The last run of a successful search is at its result.
+    /// The rate to try next, or `None` when done. A failed run is retried once, since it may have
+    /// been disturbed. A successful search ends with a run at the resulting rate.
     #[must_use]
     pub fn next_rate(&self) -> Option<u64> {
         let Some(last) = self.steps.last() else { return Some(self.first_per_s) };
@@ -100,10 +99,10 @@ impl Sweep {
         }
     }
 
-    /// How many runs at a rate held the limit, and how many did not.
+    /// How many runs at this rate met the limit, and how many did not.
     fn runs(&self, rate_per_s: u64) -> (usize, usize) {
-        let of_rate = self.steps.iter().filter(|step| step.rate_per_s == rate_per_s);
-        let (held, failed): (Vec<&Step>, Vec<&Step>) = of_rate.partition(|step| step.holds);
+        let at_rate = self.steps.iter().filter(|step| step.rate_per_s == rate_per_s);
+        let (held, failed): (Vec<&Step>, Vec<&Step>) = at_rate.partition(|step| step.holds);
         (held.len(), failed.len())
     }
 
@@ -113,7 +112,7 @@ impl Sweep {
         rates.filter(|&rate| self.runs(rate).1 >= 2).min()
     }
 
-    /// The highest rate that held the limit, below all that failed.
+    /// The highest rate that met the limit and is below every rate that failed twice.
     #[must_use]
     pub fn highest(&self) -> Option<u64> {
         let end = self.lowest_failed().unwrap_or(u64::MAX);
@@ -121,7 +120,7 @@ impl Sweep {
         held.map(|step| step.rate_per_s).max()
     }
 
-    /// What was found and how certain it is.
+    /// A human-readable summary of the result and its evidence.
     #[must_use]
     pub fn conclusion(&self) -> String {
         let limit = milliseconds(u64::try_from(self.slo.as_nanos()).unwrap_or(u64::MAX));
@@ -138,7 +137,7 @@ impl Sweep {
             let is_busy = |step: &Step| step.rate_per_s == rate && step.own_use > BUSY;
             if self.steps.iter().any(is_busy) {
                 out.push_str(
-                    "there the load generator itself was busy: the server may do more, try more --threads\n",
+                    "the load generator was saturated at that rate, so the server may be faster: try more --threads\n",
                 );
             }
         }
@@ -150,12 +149,11 @@ impl Sweep {
 
     fn evidence(&self, rate_per_s: u64) -> String {
         let (held, failed) = self.runs(rate_per_s);
-        let of_rate = self.steps.iter().filter(|step| step.rate_per_s == rate_per_s);
-        let p99s: Vec<String> = of_rate.map(|step| milliseconds(step.p99_ns)).collect();
+        let at_rate = self.steps.iter().filter(|step| step.rate_per_s == rate_per_s);
+        let p99s: Vec<String> = at_rate.map(|step| milliseconds(step.p99_ns)).collect();
         format!("held in {held} of {} runs, p99 {} ms", held + failed, p99s.join(" and "))
     }
 
-    /// The result for scripts.
     #[must_use]
     pub fn json(&self) -> Value {
         let step = |step: &Step| {
@@ -176,8 +174,7 @@ impl Sweep {
 mod tests {
     use super::*;
 
-    /// Searches on a server that holds the limit if `holds` says so for the rate and the run's
-    /// number.
+    /// Runs a sweep in which `holds`, given the rate and the run's index, decides each outcome.
     fn search(first: f64, holds: impl Fn(u64, usize) -> bool) -> Sweep {
         let mut sweep = Sweep::new(Duration::from_millis(10), Some(first));
         while let Some(rate_per_s) = sweep.next_rate() {
@@ -214,13 +211,13 @@ mod tests {
     }
 
     #[test]
-    fn servers_without_a_limit_or_without_sense_end_the_search() {
+    fn the_search_terminates_for_unlimited_and_erratic_servers() {
         let sweep = search(1000.0, |_, _| false);
         assert_eq!((sweep.highest(), sweep.lowest_failed()), (None, Some(1)));
         assert!(sweep.conclusion().contains("no rate was found"));
         assert!(search(1000.0, |_, _| true).highest() >= Some(RATE_MAX_PER_S));
-        let moody = search(1000.0, |rate, run| rate <= 1000 || run % 3 == 0);
-        assert!(moody.steps.len() <= RUNS_MAX);
+        let erratic = search(1000.0, |rate, run| rate <= 1000 || run % 3 == 0);
+        assert!(erratic.steps.len() <= RUNS_MAX);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Processor time and memory as the kernel counts them: of this process, of the servers, and of all
-//! others.
+//! Reads CPU time and memory usage from the kernel, for this process, the servers and the rest of
+//! the machine.
 
 use std::fs;
 use std::io;
@@ -11,47 +11,40 @@ use nix::sys::time::TimeValLike;
 /// The unit of times in /proc: 1/100 s on every architecture.
 const TICK: Duration = Duration::from_millis(10);
 
-/// A reading of all processor times.
+/// A snapshot of cumulative CPU times.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
-    /// Time of the reading.
     pub at: Instant,
-    /// Processor time of this process.
+    /// This process.
     pub own: Duration,
-    /// Processor time of the servers; zero if no process id was given.
+    /// The servers; zero if no PID was given.
     pub servers: Duration,
-    /// Processor time of the whole machine without idle time.
+    /// The whole machine, excluding idle time.
     pub machine: Duration,
 }
 
 impl Usage {
-    /// Reads the current values.
-    ///
-    /// # Errors
-    /// If a server has ended or /proc cannot be read.
+    /// Takes a snapshot. Fails if a server has exited or /proc is unreadable.
     pub fn read(server_pids: &[u32]) -> io::Result<Usage> {
         let mut servers = Duration::ZERO;
         for pid in server_pids {
             servers += process_time(&fs::read_to_string(format!("/proc/{pid}/stat"))?)
-                .ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat is not understood")))?;
+                .ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat is malformed")))?;
         }
         let machine = machine_time(&fs::read_to_string("/proc/stat")?)
-            .ok_or_else(|| io::Error::other("/proc/stat is not understood"))?;
+            .ok_or_else(|| io::Error::other("/proc/stat is malformed"))?;
         Ok(Usage { at: Instant::now(), own: own_time()?, servers, machine })
     }
 }
 
-/// Processor time that this process has used.
-///
-/// # Errors
-/// If the system call fails.
+/// The CPU time used by this process.
 pub fn own_time() -> io::Result<Duration> {
     let usage = getrusage(UsageWho::RUSAGE_SELF)?;
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
     Ok(Duration::from_micros(u64::try_from(micros).unwrap_or(0)))
 }
 
-/// The difference between two readings.
+/// The time spent between two snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Spent {
     /// Wall clock.
@@ -65,7 +58,6 @@ pub struct Spent {
 }
 
 impl Spent {
-    /// From one reading to a later one.
     #[must_use]
     pub fn between(before: &Usage, after: &Usage) -> Spent {
         let own = after.own.saturating_sub(before.own);
@@ -79,7 +71,7 @@ impl Spent {
         }
     }
 
-    /// Adds the following stretch of time.
+    /// Adds the next interval.
     pub fn add(&mut self, next: &Spent) {
         self.wall += next.wall;
         self.own += next.own;
@@ -88,7 +80,8 @@ impl Spent {
     }
 }
 
-/// This machine in one line: processor, cores, memory, kernel. What /proc does not tell is left out.
+/// A one-line description of this machine: CPU, cores, memory and kernel. Anything missing from
+/// /proc is omitted.
 #[must_use]
 pub fn machine() -> String {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
@@ -109,7 +102,7 @@ pub fn machine() -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-/// Resident memory of a process in KiB: now, and its maximum.
+/// The current and peak resident memory of a process, in KiB.
 #[must_use]
 pub fn resident_kib(pid: u32) -> Option<(u64, u64)> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;

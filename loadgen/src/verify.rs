@@ -1,12 +1,12 @@
-//! Checks whether the store still has all acknowledged writes. During the load, each client notes
-//! its acknowledged and its unanswered writes. After the load, every written key is read and
-//! compared.
+//! Checks that the store still has all acknowledged writes. During the load, each client records
+//! its acknowledged writes and those with an unknown outcome. Afterwards, every written key is read
+//! back and compared.
 //!
 //! The rules for one key:
-//! - The stored revision must not be older than the newest acknowledged write.
+//! - The stored revision must not be older than the latest acknowledged write.
 //! - If it is that revision, the value must be the one that was written.
-//! - If it is newer, an unanswered write may explain it. Otherwise the value is *foreign*: only the
-//!   user knows whether others write to these keys.
+//! - If it is newer, a write with an unknown outcome may explain it. Otherwise the value is counted
+//!   as *foreign*, since only the user knows whether others write to these keys.
 
 use std::collections::HashMap;
 
@@ -29,20 +29,20 @@ pub fn read_tag(value: &[u8]) -> Option<u64> {
     u64::from_str_radix(text, 16).ok()
 }
 
-/// The notes about one key.
+/// What is known about one key.
 #[derive(Clone, Debug, Default)]
 struct Known {
-    /// Revision of the newest acknowledged write, or 0.
+    /// The revision of the latest acknowledged write, or 0.
     revision: i64,
     /// The tag of that write; `None` for a deletion.
     tag: Option<u64>,
-    /// Tags of writes without an answer.
+    /// The tags of writes with an unknown outcome.
     open_tags: Vec<u64>,
-    /// Whether a deletion had no answer.
+    /// Whether a deletion has an unknown outcome.
     open_deletion: bool,
 }
 
-/// The notes of one client, or of many after [`Acknowledged::merge`].
+/// The writes of one client, or of many after [`Acknowledged::merge`].
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged {
     keys: HashMap<u64, Known>,
@@ -51,9 +51,9 @@ pub struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Notes a write that the server acknowledged with this revision.
+    /// Records a write that the server acknowledged at this revision.
     ///
-    /// The writes of one client follow each other, so their revisions must increase. Violations are
+    /// One client's writes are sequential, so their revisions must increase. Violations are
     /// counted.
     pub fn written(&mut self, key: u64, write: Write, revision: i64) {
         let (keys, tag) = match write {
@@ -74,7 +74,7 @@ impl Acknowledged {
         }
     }
 
-    /// Notes a write that may or may not have happened.
+    /// Records a write that may or may not have happened.
     pub fn unanswered(&mut self, key: u64, write: Write) {
         match write {
             Write::None => {}
@@ -87,7 +87,7 @@ impl Acknowledged {
         }
     }
 
-    /// Adds the notes of another client.
+    /// Adds another client's writes.
     pub fn merge(&mut self, other: Acknowledged) {
         self.out_of_order += other.out_of_order;
         for (key, theirs) in other.keys {
@@ -133,7 +133,7 @@ impl Acknowledged {
                 (&mut verdict.wrong, "found another value at that revision".to_owned())
             }
             Some((_, Some(tag))) if tagged && known.open_tags.contains(&tag) => return,
-            // Without tags, any unanswered write may explain a newer revision.
+            // Without tags, any write with an unknown outcome may explain a newer revision.
             Some(_) if !tagged && !known.open_tags.is_empty() => return,
             Some(_) => {
                 verdict.foreign += 1;
@@ -156,7 +156,7 @@ impl Acknowledged {
     }
 }
 
-/// Maximum number of faults that are described.
+/// Maximum number of violations described in detail.
 const EXAMPLES_MAX: usize = 10;
 
 /// The result of reading everything back.
@@ -172,7 +172,7 @@ pub struct Verdict {
     pub foreign: u64,
     /// Acknowledgements whose revision was not above the previous one of the same client.
     pub out_of_order: u64,
-    /// Descriptions of the first faults.
+    /// Descriptions of the first violations.
     pub examples: Vec<String>,
 }
 
@@ -192,9 +192,9 @@ mod tests {
         Write::Value { tag, keys: 1 }
     }
 
-    fn judge(notes: &Acknowledged, found: Option<(i64, Option<u64>)>) -> Verdict {
-        let mut verdict = notes.verdict();
-        notes.check(1, found, true, &mut verdict);
+    fn judge(ledger: &Acknowledged, found: Option<(i64, Option<u64>)>) -> Verdict {
+        let mut verdict = ledger.verdict();
+        ledger.check(1, found, true, &mut verdict);
         verdict
     }
 
@@ -209,43 +209,43 @@ mod tests {
 
     #[test]
     fn acknowledged_writes_must_exist() {
-        let mut notes = Acknowledged::default();
-        notes.written(1, value(10), 5);
-        notes.written(1, value(11), 6);
-        assert!(judge(&notes, Some((6, Some(11)))).is_good());
-        assert_eq!(judge(&notes, None).lost, 1);
-        assert_eq!(judge(&notes, Some((5, Some(10)))).lost, 1);
-        assert_eq!(judge(&notes, Some((6, Some(10)))).wrong, 1);
-        let foreign = judge(&notes, Some((7, Some(99))));
+        let mut ledger = Acknowledged::default();
+        ledger.written(1, value(10), 5);
+        ledger.written(1, value(11), 6);
+        assert!(judge(&ledger, Some((6, Some(11)))).is_good());
+        assert_eq!(judge(&ledger, None).lost, 1);
+        assert_eq!(judge(&ledger, Some((5, Some(10)))).lost, 1);
+        assert_eq!(judge(&ledger, Some((6, Some(10)))).wrong, 1);
+        let foreign = judge(&ledger, Some((7, Some(99))));
         assert!(foreign.is_good() && foreign.foreign == 1);
     }
 
     #[test]
-    fn an_unanswered_write_may_have_happened_or_not() {
-        let mut notes = Acknowledged::default();
-        notes.written(1, value(10), 5);
-        notes.unanswered(1, value(11));
+    fn a_write_without_a_response_may_or_may_not_have_happened() {
+        let mut ledger = Acknowledged::default();
+        ledger.written(1, value(10), 5);
+        ledger.unanswered(1, value(11));
         for found in [(5, Some(10)), (6, Some(11))] {
-            let verdict = judge(&notes, Some(found));
+            let verdict = judge(&ledger, Some(found));
             assert!(verdict.is_good() && verdict.foreign == 0);
         }
-        assert_eq!(judge(&notes, None).lost, 1);
-        notes.unanswered(1, Write::Deletion);
-        assert!(judge(&notes, None).is_good());
+        assert_eq!(judge(&ledger, None).lost, 1);
+        ledger.unanswered(1, Write::Deletion);
+        assert!(judge(&ledger, None).is_good());
     }
 
     #[test]
     fn a_deletion_is_a_write_too() {
-        let mut notes = Acknowledged::default();
-        notes.written(1, value(10), 5);
-        notes.written(1, Write::Deletion, 6);
-        notes.written(1, Write::Deletion, 6);
-        assert!(judge(&notes, None).is_good());
-        assert_eq!(judge(&notes, Some((5, Some(10)))).lost, 1);
+        let mut ledger = Acknowledged::default();
+        ledger.written(1, value(10), 5);
+        ledger.written(1, Write::Deletion, 6);
+        ledger.written(1, Write::Deletion, 6);
+        assert!(judge(&ledger, None).is_good());
+        assert_eq!(judge(&ledger, Some((5, Some(10)))).lost, 1);
     }
 
     #[test]
-    fn the_newest_of_all_clients_counts_and_each_client_must_see_revisions_grow() {
+    fn the_latest_write_wins_and_revisions_must_increase_per_client() {
         let (mut one, mut other) = (Acknowledged::default(), Acknowledged::default());
         one.written(1, value(10), 8);
         other.written(1, value(20), 7);
@@ -258,11 +258,11 @@ mod tests {
 
     #[test]
     fn a_fill_is_checked_key_by_key() {
-        let mut notes = Acknowledged::default();
-        notes.written(1, Write::Value { tag: 3, keys: 2 }, 5);
-        let mut verdict = notes.verdict();
-        notes.check(1, Some((5, Some(3))), true, &mut verdict);
-        notes.check(2, None, true, &mut verdict);
+        let mut ledger = Acknowledged::default();
+        ledger.written(1, Write::Value { tag: 3, keys: 2 }, 5);
+        let mut verdict = ledger.verdict();
+        ledger.check(1, Some((5, Some(3))), true, &mut verdict);
+        ledger.check(2, None, true, &mut verdict);
         assert_eq!((verdict.keys, verdict.lost), (2, 1));
     }
 }

@@ -1,5 +1,5 @@
-//! The watchers of the load `watch`: many watchers on a few streams. Each must receive every write
-//! once and in order. They read from each value when its write was due.
+//! The watchers of the `watch` load, multiplexed over a few streams. Each must receive every write
+//! exactly once and in order. Latency is measured from the due time embedded in each value.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -25,43 +25,38 @@ pub const PUTS: usize = 0;
 /// Index of events in the record.
 pub const EVENTS: usize = 1;
 
-/// The watchers, for all threads.
+/// The watcher configuration, shared by all threads.
 #[derive(Clone, Debug)]
 pub struct WatchPlan {
-    /// The servers; connections use them in turn.
+    /// Connections are assigned to these round-robin.
     pub endpoints: Vec<Endpoint>,
-    /// The user to log in as.
     pub login: Option<Login>,
-    /// Number of connections of all threads together.
+    /// The counts are totals over all threads.
     pub conns: u32,
-    /// Number of streams of all threads together.
     pub streams: u32,
-    /// Number of watchers of all threads together.
     pub watchers: u32,
-    /// Number of threads.
     pub threads: u32,
     /// The first key to watch.
     pub key: Bytes,
     /// End of the watched range; empty to watch only `key`.
     pub range_end: Bytes,
-    /// Maximum time between the last write and its events.
+    /// How long to wait for events after the last write.
     pub patience: Duration,
 }
 
-/// What the clients have written in the end, so what the watchers must have received.
+/// What the clients wrote in total, and so what every watcher must receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Goal {
     /// The highest revision of a write.
     pub revision: i64,
-    /// Number of acknowledged writes. There may be more events, since writes without an answer may
-    /// have happened.
+    /// The number of acknowledged writes. There may be more events, because writes without a
+    /// response may have happened.
     pub writes: u64,
 }
 
-/// The results of some watchers, added up.
+/// Results summed over a set of watchers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchCounts {
-    /// Number of watchers.
     pub watchers: u64,
     /// Events, warm-up included.
     pub events: u64,
@@ -92,11 +87,8 @@ impl WatchCounts {
 pub struct WatcherThread(Vec<WatchStream>);
 
 impl WatcherThread {
-    /// Opens this thread's share of the streams and waits until the server has created the
+    /// Opens this thread's share of the streams and waits until the server has created all
     /// watchers.
-    ///
-    /// # Errors
-    /// The first failure, for example a watcher that the server refused.
     pub async fn connect(
         plan: Arc<WatchPlan>,
         index: u32,
@@ -201,7 +193,7 @@ impl WatchStream {
                     break;
                 }
             }
-            let end_of_patience = async {
+            let timeout = async {
                 match deadline {
                     Some(deadline) => tokio::time::sleep_until(deadline).await,
                     None => pending().await,
@@ -212,10 +204,10 @@ impl WatchStream {
                 message = self.stream.next() => message,
                 changed = goal.changed(), if known.is_none() => match changed {
                     Ok(()) => continue,
-                    // The coordinator has ended without a result.
+                    // The coordinator exited without publishing a goal.
                     Err(_) => break,
                 },
-                () = end_of_patience => break,
+                () = timeout => break,
             };
             let received = match message {
                 Ok(Some(message)) => self.receive(message, timeline),
@@ -237,8 +229,8 @@ impl WatchStream {
         let window_ns = (timeline.window_start - timeline.load_start).as_nanos() as u64;
         let stats = Arc::clone(&self.stats);
         let mut record = stats.record();
-        // Most watchers receive the same event one after the other. Their latencies are recorded
-        // together.
+        // Consecutive responses usually carry the same event for different watchers, so record
+        // their latencies in one call.
         let (mut due_ns, mut times) = (0, 0);
         let mut message = Some(first);
         while let Some(response) = message {
@@ -246,7 +238,7 @@ impl WatchStream {
             if response.canceled {
                 return Err(canceled(&response));
             }
-            self.note_order(&response)?;
+            self.check_order(&response)?;
             for event in &response.events {
                 let tag = event.kv.as_ref().and_then(|kv| read_tag(&kv.value));
                 let Some(tag) = tag.filter(|&tag| tag >= window_ns) else { continue };
@@ -265,7 +257,7 @@ impl WatchStream {
         Ok(())
     }
 
-    fn note_order(&mut self, response: &WatchResponse) -> Result<(), CallError> {
+    fn check_order(&mut self, response: &WatchResponse) -> Result<(), CallError> {
         let revisions =
             || response.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
         let (Some(first), Some(last)) = (revisions().next(), revisions().last()) else {
@@ -295,7 +287,7 @@ impl WatchStream {
 }
 
 fn ended() -> CallError {
-    CallError::NotGrpc("the server ended the watch stream".to_owned())
+    CallError::NotGrpc("the server closed the watch stream".to_owned())
 }
 
 fn canceled(response: &WatchResponse) -> CallError {

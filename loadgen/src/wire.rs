@@ -1,5 +1,5 @@
-//! Encodes requests, and counts the keys in an answer without decoding it, so that the load generator
-//! needs little processor time.
+//! Encodes requests, and counts the keys in a response without fully decoding it, to keep the load
+//! generator's CPU usage low.
 
 use bytes::{Buf, Bytes, BytesMut};
 use cored_http2::client::{PREFIX_BYTES, put_prefix};
@@ -12,7 +12,7 @@ const RANGE_KVS: u32 = 2;
 /// `RangeResponse.count`
 const RANGE_COUNT: u32 = 4;
 
-/// A message with its prefix, in one allocation.
+/// Encodes a message with its gRPC length prefix, in one allocation.
 #[must_use]
 pub fn frame(message: &impl Message) -> Bytes {
     let len_bytes = message.encoded_len();
@@ -22,10 +22,7 @@ pub fn frame(message: &impl Message) -> Bytes {
     framed.freeze()
 }
 
-/// The number of keys that a `RangeResponse` contains, or its `count` if it contains none.
-///
-/// # Errors
-/// If the bytes are not a protobuf message.
+/// The number of keys in an encoded `RangeResponse`, or its `count` if it has none.
 pub fn range_response_keys(reply: &Bytes) -> Result<u64, DecodeError> {
     let mut rest: &[u8] = reply;
     let (mut keys, mut count) = (0, 0);

@@ -1,4 +1,4 @@
-//! One thread of load: its connections, its clients and their measurements.
+//! One load-generating thread, with its connections, clients and measurements.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -25,47 +25,38 @@ use crate::workload::{Kind, Operation, Settings, Workload, Write};
 /// How the requests of a run are timed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pacing {
-    /// Each client sends when it has its last answer.
+    /// Each client sends as soon as it has its previous response.
     Closed,
     /// All clients together follow a schedule.
-    Open {
-        /// Requests a second.
-        rate_per_s: f64,
-        /// How they are spaced.
-        arrivals: Arrivals,
-    },
+    Open { rate_per_s: f64, arrivals: Arrivals },
 }
 
-/// The load, for all threads.
+/// The load configuration, shared by all threads.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The servers; connections use them in turn.
+    /// Connections are assigned to these round-robin.
     pub endpoints: Vec<Endpoint>,
-    /// The user to log in as.
     pub login: Option<Login>,
-    /// Number of connections of all threads together.
+    /// The total over all threads.
     pub conns: u32,
-    /// Maximum number of requests in flight, of all threads together.
+    /// The maximum number of requests in flight over all threads.
     pub clients: u32,
-    /// Number of threads.
     pub threads: u32,
-    /// Closed or open.
     pub pacing: Pacing,
     /// Time under load before measuring starts.
     pub warmup: Duration,
-    /// How long to measure, unless a number of requests ends the run.
+    /// How long to measure, if limited by time.
     pub duration: Option<Duration>,
-    /// How many requests to measure, unless time ends the run.
+    /// How many requests to measure, if limited by count.
     pub requests: Option<u64>,
-    /// How long to wait for answers after the end.
+    /// How long to wait for outstanding responses after the run.
     pub patience: Duration,
     /// Seed for keys, values and random arrivals.
     pub seed: u64,
-    /// Whether clients note which writes were acknowledged.
+    /// Whether clients record their acknowledged writes.
     pub verify: bool,
-    /// Time to live of the leases that keepalives renew, in seconds.
+    /// The TTL of the leases that keepalives renew.
     pub lease_ttl_s: i64,
-    /// What to send.
     pub settings: Arc<Settings>,
 }
 
@@ -78,7 +69,6 @@ pub struct ThreadStats {
 }
 
 impl ThreadStats {
-    /// Empty results for `kinds` kinds of operations.
     #[must_use]
     pub fn new(kinds: usize) -> ThreadStats {
         ThreadStats {
@@ -90,7 +80,7 @@ impl ThreadStats {
 
     /// The measurements since the coordinator last collected them.
     pub fn record(&self) -> MutexGuard<'_, Record> {
-        // If a thread has panicked, the run ends anyway, and the numbers are consistent.
+        // If a thread has panicked, the run fails anyway, and the numbers are still consistent.
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -106,18 +96,18 @@ impl ThreadStats {
         self.written_at.load(Ordering::Relaxed)
     }
 
-    /// Exchanges the measurements for an empty record.
+    /// Swaps the measurements with an empty record.
     pub fn take(&self, empty: &mut Record) {
         std::mem::swap(&mut *self.record(), empty);
     }
 }
 
-/// The results of a thread that has ended.
+/// The final results of a thread.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The notes for the verification, if requested.
+    /// The writes to verify, if requested.
     pub acknowledged: Acknowledged,
-    /// Requests without an answer when `patience` ended.
+    /// Requests still in flight when `patience` expired.
     pub unanswered: u64,
     /// Requests that were due but not sent.
     pub unsent: u64,
@@ -134,9 +124,7 @@ pub struct ClientThread {
 
 impl ClientThread {
     /// Connects this thread's share of the clients, and grants each a lease if the load needs one.
-    ///
-    /// # Errors
-    /// The first failure: the load must run as requested or not at all.
+    /// Any failure is fatal, because the load must run as requested or not at all.
     pub async fn connect(
         plan: Arc<Plan>,
         index: u32,
@@ -169,10 +157,7 @@ impl ClientThread {
         Ok(ClientThread { plan, index, stats, clients })
     }
 
-    /// Runs the load to its end and waits, at most for `patience`, for the last answers.
-    ///
-    /// # Errors
-    /// If the kernel refuses a timer.
+    /// Runs the load to completion, then waits up to `patience` for outstanding responses.
     pub async fn run(
         self,
         timeline: Timeline,
@@ -182,7 +167,7 @@ impl ClientThread {
         let pacer = match plan.pacing {
             Pacing::Closed => None,
             Pacing::Open { rate_per_s, arrivals } => {
-                // The clients use the random sequences below these.
+                // Lower stream numbers are used by the clients.
                 let random = Random::new(plan.seed, u64::from(u32::MAX) + u64::from(index));
                 let schedule = Schedule::new(arrivals, rate_per_s, index, plan.threads, random);
                 Some(Pacer::new(timeline, left.clone(), schedule))
@@ -240,7 +225,7 @@ async fn wait_for_all(tasks: Vec<JoinHandle<()>>, window_end: Instant, patience:
     }
 }
 
-/// The notes of a client. They remain when the client is aborted during a request.
+/// A client's write tracking. It outlives the client, which may be aborted mid-request.
 #[derive(Debug, Default)]
 struct Notes {
     acknowledged: Acknowledged,
@@ -276,8 +261,8 @@ impl Client {
             let ended = Instant::now();
             // In a closed loop, a request is due when it is sent. `due` was read slightly earlier.
             let due = if matches!(pace, Pace::Closed { .. }) { begun } else { due };
-            let counts = due >= window_start;
-            self.note(&operation, reply, counts, ended - due, ended - begun);
+            let is_measured = due >= window_start;
+            self.note(&operation, reply, is_measured, ended - due, ended - begun);
         }
     }
 
@@ -294,14 +279,14 @@ impl Client {
         stream.send(framed, false);
         let reply = stream.next().await?;
         self.keepalive = Some(stream);
-        reply.ok_or_else(|| CallError::NotGrpc("the keepalive stream was ended".to_owned()))
+        reply.ok_or_else(|| CallError::NotGrpc("the keepalive stream was closed".to_owned()))
     }
 
     fn note(
         &mut self,
         operation: &Operation,
         reply: Result<Bytes, CallError>,
-        counts: bool,
+        is_measured: bool,
         response: Duration,
         service: Duration,
     ) {
@@ -325,7 +310,7 @@ impl Client {
                 self.stats.written_at.fetch_max(revision, Ordering::Relaxed);
             }
         }
-        if !counts {
+        if !is_measured {
             return;
         }
         let mut record = self.stats.record();

@@ -1,4 +1,4 @@
-//! Creates the requests of one client and reads the answers.
+//! Generates one client's requests and interprets the responses.
 
 use std::collections::HashMap;
 use std::str::FromStr;
@@ -59,7 +59,7 @@ impl FromStr for Kind {
             .into_iter()
             .find(|kind| kind.name() == text)
             .ok_or_else(|| {
-                format!("{text} is none of put, range, txn-cas, delete, lease-keepalive")
+                format!("{text} is not one of put, range, txn-cas, delete, lease-keepalive")
             })
     }
 }
@@ -111,7 +111,7 @@ impl FromStr for Mix {
         let mut parts: Vec<(Kind, f64)> = Vec::new();
         for part in text.split(',') {
             let (name, percent) =
-                part.split_once('=').ok_or_else(|| format!("{part}: expected kind=per cent"))?;
+                part.split_once('=').ok_or_else(|| format!("{part}: expected kind=percent"))?;
             let kind: Kind = name.trim().parse()?;
             let percent: f64 = percent
                 .trim()
@@ -122,13 +122,13 @@ impl FromStr for Mix {
                 return Err(format!("{part}: a share must be above 0"));
             }
             if parts.iter().any(|&(other, _)| other == kind) {
-                return Err(format!("{name} is named twice"));
+                return Err(format!("{name} is listed twice"));
             }
             parts.push((kind, percent));
         }
         let sum: f64 = parts.iter().map(|(_, percent)| percent).sum();
         if (sum - 100.0).abs() > 0.01 {
-            return Err(format!("the shares of {text} make {sum}, not 100"));
+            return Err(format!("the shares of {text} add up to {sum}, not 100"));
         }
         Ok(Mix(parts))
     }
@@ -137,19 +137,15 @@ impl FromStr for Mix {
 /// The settings that all clients share.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The kinds of operations.
     pub mix: Mix,
-    /// The names of the keys.
     pub names: KeyNames,
-    /// How keys are chosen.
     pub picker: KeyPicker,
-    /// Length of the values written.
     pub value_len_bytes: usize,
     /// Number of keys that a range covers; 1 reads a single key.
     pub range_keys: u64,
     /// Maximum number of keys that a range returns; 0 for all.
     pub limit: i64,
-    /// Read from any member, without a leader's confirmation.
+    /// Use serializable instead of linearizable reads.
     pub serializable: bool,
     /// Read without values.
     pub keys_only: bool,
@@ -157,7 +153,6 @@ pub struct Settings {
     pub count_only: bool,
     /// Keys per transaction of a fill; 1 uses plain puts.
     pub fill_keys_per_txn: u64,
-    /// What the beginning of each value contains.
     pub tag: Tag,
 }
 
@@ -166,7 +161,7 @@ pub struct Settings {
 pub enum Tag {
     /// Nothing: all values are equal.
     None,
-    /// The number of the write, to recognise the value.
+    /// A unique write ID, for verification.
     Number,
     /// The time at which the write was due, so that a watcher knows the age of the event.
     Due,
@@ -177,7 +172,6 @@ pub enum Tag {
 pub struct Operation {
     /// Index of its kind in the mix.
     pub kind: usize,
-    /// The gRPC method.
     pub rpc: Rpc,
     /// The message with its gRPC prefix.
     pub framed: Bytes,
@@ -194,27 +188,26 @@ pub enum Write {
     None,
     /// A value with this tag, for `keys` consecutive keys.
     Value {
-        /// The number of the write.
+        /// Identifies the write.
         tag: u64,
-        /// Number of keys.
         keys: u64,
     },
     /// The key is deleted.
     Deletion,
 }
 
-/// The content of an answer.
+/// The parts of a response that the load generator uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
     /// The revision of the write, if it happened.
     pub written_at: Option<i64>,
-    /// Keys in the answer.
+    /// Keys in the response.
     pub keys: u64,
     /// Whether a compare failed or the lease has expired.
     pub compare_failed: bool,
 }
 
-/// The requests of one client.
+/// The request generator of one client.
 #[derive(Debug)]
 pub struct Workload {
     settings: Arc<Settings>,
@@ -225,13 +218,12 @@ pub struct Workload {
     writes: u64,
     due_ns: u64,
     lease: i64,
-    /// The newest revision that this client has seen of each key, for compares.
+    /// The latest revision that this client has seen for each key, used in compares.
     seen: HashMap<u64, i64>,
     value: Bytes,
 }
 
 impl Workload {
-    /// The requests of client number `client` with `seed`.
     #[must_use]
     pub fn new(settings: Arc<Settings>, seed: u64, client: u32) -> Workload {
         // Random letters, so that values do not compress well. The same for all clients of a seed.
@@ -251,7 +243,7 @@ impl Workload {
         }
     }
 
-    /// The lease that keepalives renew.
+    /// Sets the lease that keepalives renew.
     pub fn set_lease(&mut self, id: i64) {
         self.lease = id;
     }
@@ -296,9 +288,6 @@ impl Workload {
     }
 
     /// Decodes the reply to `operation`.
-    ///
-    /// # Errors
-    /// If the bytes are not the expected message.
     pub fn answered(
         &mut self,
         operation: &Operation,
@@ -327,8 +316,7 @@ impl Workload {
                 }
             }
             Rpc::LeaseKeepAlive => {
-                // If the lease has expired, the server answers with a time to live of 0 and not
-                // with an error.
+                // For an expired lease, the server returns a TTL of 0 rather than an error.
                 let renewed = LeaseKeepAliveResponse::decode(reply)?.ttl > 0;
                 answer.compare_failed = !renewed;
             }
@@ -396,7 +384,7 @@ impl Workload {
         let name = put.key.clone();
         // A key that was never seen is assumed not to exist; its revision is then 0.
         let expected = self.seen.get(&key).copied().unwrap_or(0);
-        let look = RangeRequest { key: name.clone(), keys_only: true, ..RangeRequest::default() };
+        let read = RangeRequest { key: name.clone(), keys_only: true, ..RangeRequest::default() };
         let txn = TxnRequest {
             compare: vec![Compare {
                 result: compare::CompareResult::Equal as i32,
@@ -406,7 +394,7 @@ impl Workload {
                 ..Compare::default()
             }],
             success: vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }],
-            failure: vec![RequestOp { request: Some(request_op::Request::RequestRange(look)) }],
+            failure: vec![RequestOp { request: Some(request_op::Request::RequestRange(read)) }],
         };
         (txn, write)
     }

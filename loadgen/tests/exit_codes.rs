@@ -4,12 +4,12 @@ use std::process::Command;
 
 fn ends(arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cored-loadgen"));
-    let output = command.args(arguments).output().expect("the program runs");
+    let output = command.args(arguments).output().expect("the binary runs");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 #[test]
-fn a_wrong_command_line_is_2_and_no_server_is_1() {
+fn bad_arguments_exit_with_2_and_an_unreachable_server_with_1() {
     let (code, text) = ends(&["put", "--rate", "0"]);
     assert_eq!(code, Some(2), "{text}");
     // No server listens on port 1.

@@ -1,4 +1,4 @@
-//! Whole runs against the fake server, with and without faults.
+//! End-to-end runs against the fake server, with and without faults.
 
 use super::*;
 use crate::args::Args;
@@ -62,7 +62,7 @@ fn check(job: &Job, measured: &Measured) -> Verdict {
 }
 
 #[test]
-fn an_honest_server_passes_every_load() {
+fn a_correct_server_passes_every_load() {
     for (line, count) in [
         ("put --requests 500 --clients 20 --conns 4 --threads 2 --keys 50 --verify", 500),
         ("txn-cas --requests 300 --clients 5 --keys 3 --verify", 300),
@@ -93,7 +93,7 @@ fn a_fill_writes_all_keys_and_reads_all_back() {
 }
 
 #[test]
-fn a_lost_acknowledgement_is_found() {
+fn a_lost_acknowledged_write_is_detected() {
     let faults = Faults { lose_puts: 100, ..Faults::default() };
     let line = "put --requests 500 --clients 4 --keys 100000 --key-space sequential --verify";
     let run = drive(faults, line);
@@ -117,12 +117,12 @@ fn errors_are_counted_by_their_text() {
 }
 
 #[test]
-fn a_request_without_an_answer_is_told_and_ends_with_patience() {
+fn a_stalled_request_times_out_and_is_reported() {
     let faults = Faults { hang_puts: 200, ..Faults::default() };
     let line = "put --duration 2s --warmup 0s --patience 200ms --clients 2 --verify --keys 5";
     let run = drive(faults, line);
-    // Both clients end up waiting for an answer, or only one if the other has not sent 199 more
-    // puts.
+    // One or both clients end up stalled, depending on whether the other one sends 199 more puts in
+    // time.
     assert!((1..=2).contains(&run.measured.outcome.unanswered));
     assert!(run.verdict.as_ref().unwrap().is_good(), "{:?}", run.verdict);
     assert_eq!(run.report().exit_code(), 3);
@@ -166,7 +166,7 @@ fn watchers_see_every_write_once() {
 }
 
 #[test]
-fn a_watcher_that_misses_or_repeats_something_is_found() {
+fn missed_and_duplicate_events_are_detected() {
     let line = "watch --requests 150 --watchers 5 --streams 2 --patience 200ms";
     let run = drive(Faults { drop_events: 50, ..Faults::default() }, line);
     assert_eq!(run.measured.tally.map(|tally| tally.missed), Some(3));
@@ -177,7 +177,7 @@ fn a_watcher_that_misses_or_repeats_something_is_found() {
 }
 
 #[test]
-fn without_a_server_the_load_does_not_begin() {
+fn the_load_fails_to_start_without_a_server() {
     let address = Fake::start(Faults::default()).address.to_string();
     let args = Args::parse_from(["cored-loadgen", "--endpoints", &address, "put"]);
     let result = run(&args.job().unwrap(), &mut |_| Ok(()));
@@ -185,7 +185,7 @@ fn without_a_server_the_load_does_not_begin() {
 }
 
 #[test]
-fn the_json_holds_what_scripts_read() {
+fn the_json_contains_the_fields_that_scripts_use() {
     let run = drive(Faults::default(), "put --requests 100 --clients 4 --verify");
     let json = run.report().json();
     assert_eq!(json["kinds"]["put"]["ok"], 100);
@@ -198,7 +198,7 @@ fn the_json_holds_what_scripts_read() {
 }
 
 #[test]
-fn the_page_contains_what_the_json_says() {
+fn the_html_page_embeds_the_json_result() {
     let faults = Faults { refuse_puts: 50, ..Faults::default() };
     let run = drive(faults, "put --requests 500 --rate 5000 --clients 4");
     let (report, summary) = (run.report(), run.report().table());
@@ -207,7 +207,7 @@ fn the_page_contains_what_the_json_says() {
     let (data, _) = data.split_once("</script>").unwrap();
     let read = |text: &str| -> serde_json::Value { serde_json::from_str(text).unwrap() };
     let data = read(data);
-    // Read too, since numbers may lose their last digit.
+    // Parse both sides, since a round trip can change a float's last digit.
     assert_eq!(data["result"], read(&report.json().to_string()));
     let sum = |name: &str| -> u64 {
         let points = data["history"]["points"].as_array().unwrap();

@@ -31,7 +31,7 @@ fn read<M: Message + Default>(operation: &Operation) -> M {
 }
 
 #[test]
-fn mixes_are_read_and_wrong_ones_refused() {
+fn mixes_are_parsed_and_invalid_ones_rejected() {
     let mix: Mix = "put=60,range=39.5%, txn-cas=0.5".parse().unwrap();
     assert_eq!(mix.0, [(Kind::Put, 60.0), (Kind::Range, 39.5), (Kind::TxnCas, 0.5)]);
     for wrong in
@@ -87,7 +87,7 @@ fn ranges_stay_inside_the_key_space() {
 }
 
 #[test]
-fn a_swap_expects_what_the_last_answer_showed() {
+fn a_swap_expects_the_revision_from_the_last_response() {
     let mut workload = workload(settings(Mix::only(Kind::TxnCas), Shape::Sequential, 1));
     let expects = |operation: &Operation| {
         read::<TxnRequest>(operation).compare[0].target_union.clone().unwrap()
@@ -115,7 +115,7 @@ fn a_swap_expects_what_the_last_answer_showed() {
 }
 
 #[test]
-fn a_fill_writes_every_key_once_and_ends() {
+fn a_fill_writes_every_key_once_and_stops() {
     let mut workload = workload(settings(Mix::only(Kind::Fill), Shape::Sequential, 250));
     let mut keys = Vec::new();
     while let Some(operation) = workload.next(0) {
