@@ -1,6 +1,5 @@
-//! The cost of reads from a checkpoint: one key, a thousand keys, counts, the first access to a
-//! block, and opening. A million keys, whose blocks are in memory, as if the kernel had cached
-//! them.
+//! Benchmarks reads from a checkpoint: point reads, scans, counts, the first access to a block, and
+//! opening. It uses a million keys, with all blocks in memory as if in the page cache.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -29,7 +28,7 @@ fn blocks() -> (Vec<BlockRef>, Mapped) {
     let layer = store.frozen().expect("just frozen");
     let mut memory = Memory { file: 1, bytes: Vec::with_capacity(300 << 20) };
     let Ok(rows) = image(&mut memory, None, &[&**layer], Revision::ZERO) else {
-        unreachable!("memory keeps what it gets, and there is no older base")
+        unreachable!("writing to memory cannot fail, and there is no older base")
     };
     let logical: u64 = rows.iter().map(|row| row.bytes).sum();
     println!("{} blocks, {} bytes for {logical}", rows.len(), memory.bytes.len());
@@ -46,7 +45,7 @@ fn scan(base: &Base, start: &[u8], at: Revision, limit: usize) -> usize {
     let mut cursor = base.cursor(&KeyRange { start: start.to_vec(), end: None });
     let (mut keys, mut bytes) = (0, 0);
     while keys < limit
-        && let Some(key) = cursor.peek().expect("whole")
+        && let Some(key) = cursor.peek().expect("intact")
     {
         bytes += key.at(at).map_or(0, |version: VersionRef<'_>| version.value.len());
         keys += 1;
@@ -58,7 +57,7 @@ fn scan(base: &Base, start: &[u8], at: Revision, limit: usize) -> usize {
 fn reads(c: &mut Criterion) {
     let (rows, file) = blocks();
     let base = open(&rows, &file);
-    base.touch(&KeyRange::all()).expect("whole");
+    base.touch(&KeyRange::all()).expect("intact");
     let at = base.at();
     let mut group = c.benchmark_group("base_read");
     let mut next = 0;
@@ -68,13 +67,13 @@ fn reads(c: &mut Criterion) {
     };
     group.bench_function("newest", |b| {
         b.iter(|| {
-            let version = base.newest(&key_of_next()).expect("whole");
+            let version = base.newest(&key_of_next()).expect("intact");
             black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
         });
     });
     group.bench_function("get_at", |b| {
         b.iter(|| {
-            let version = base.get_at(&key_of_next(), at).expect("whole");
+            let version = base.get_at(&key_of_next(), at).expect("intact");
             black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
         });
     });
@@ -82,7 +81,7 @@ fn reads(c: &mut Criterion) {
         b.iter(|| {
             let mut key = key_of_next();
             key[7] ^= 1;
-            black_box(base.newest(&key).expect("whole").is_none())
+            black_box(base.newest(&key).expect("intact").is_none())
         });
     });
     group.bench_function("scan_10", |b| {
@@ -92,20 +91,20 @@ fn reads(c: &mut Criterion) {
         b.iter(|| black_box(scan(&base, &key_of_next(), at, 1_000)));
     });
     group.bench_function("rank", |b| {
-        b.iter(|| black_box(base.rank(&key_of_next()).expect("whole")));
+        b.iter(|| black_box(base.rank(&key_of_next()).expect("intact")));
     });
     group.bench_function("history_1000", |b| {
         b.iter(|| {
             let from = Revision(i64::from(key_of_next()[0]) * 3_000 + 2);
             let history = base.history(&[KeyRange::all()], from, Revision(from.0 + 999));
-            black_box(history.map(|version| version.expect("whole").value.len()).sum::<usize>())
+            black_box(history.map(|version| version.expect("intact").value.len()).sum::<usize>())
         });
     });
     group.bench_function("check_block", |b| {
         let mut number = 0;
         b.iter(|| {
             number = (number + 7) % base.blocks().len();
-            base.check_block(number).expect("whole");
+            base.check_block(number).expect("intact");
         });
     });
     group.bench_function("open", |b| {

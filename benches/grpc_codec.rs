@@ -1,5 +1,5 @@
-//! The cost of a put between HTTP/2 and the service: split the frames, decode the message, encode
-//! and frame the answer. The key has 8 bytes, the value 256. The request comes in one part, as
+//! Benchmarks the gRPC codec for a put: deframing and decoding the request, then encoding and
+//! framing the response. The key is 8 bytes and the value 256. The request arrives in one chunk, as
 //! clients send it, or in three.
 
 #![allow(missing_docs, reason = "criterion's macros create functions without documentation")]

@@ -1,4 +1,4 @@
-//! The cost of a put into a store of a million keys: new keys and existing ones.
+//! Benchmarks puts of new and existing keys into a store of a million keys.
 
 use criterion::{BatchSize, Criterion};
 

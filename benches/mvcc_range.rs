@@ -1,4 +1,4 @@
-//! The cost of reads from a store of a million keys: one key, ten, a thousand, and counts.
+//! Benchmarks point reads, scans and counts on a store of a million keys.
 
 use std::hint::black_box;
 
@@ -37,7 +37,7 @@ fn scan(store: &Store, start: &[u8], at: Revision, limit: usize) -> usize {
 fn reads(c: &mut Criterion) {
     let store = store();
     let newest = store.highest();
-    // As under load, some versions are installed but not visible yet.
+    // As under load, some versions are applied but not yet visible.
     let visible = Revision(newest.0 - 100);
     let mut group = c.benchmark_group("mvcc_range");
     let mut next = 0;

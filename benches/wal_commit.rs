@@ -1,10 +1,10 @@
-//! The time to make a record of 300 bytes durable in a real file, for 1 and for 64 writers, with
-//! each way to write.
+//! Benchmarks durably committing a 300-byte record to a real file, with 1 and 64 writers and each
+//! I/O backend.
 //!
-//! A writer appends its next record when the last one is durable. A single writer blocks in the
-//! log, 64 writers wait for the eventfd, as in the server. The files are in the build directory, so
-//! that a real disk is measured and not memory. Compare only rows of one run: the speed of a disk
-//! changes over time.
+//! Each writer appends its next record once the previous one is durable. As in the server, a single
+//! writer blocks in the log, while 64 writers wait on the eventfd. The files are in the build
+//! directory so that a real disk is measured, not a tmpfs. Disk speed drifts, so only compare
+//! results from the same run.
 
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ fn commit(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("wal_commit");
     for (number, way) in [(0, Way::Ring), (1, Way::Threads)] {
         let options = Options { log: number, ..Options::default() };
-        let disk = DirectDisk::open(&directory, number, way).expect("the machine can do it");
+        let disk = DirectDisk::open(&directory, number, way).expect("the backend is supported");
         let (mut log, _) = Log::open(disk, options, |_| {}).expect("a new log");
         for writers in [1, 64] {
             group.bench_function(format!("{way:?}, {writers} writers"), |bencher| {
@@ -31,7 +31,7 @@ fn commit(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// The time that `writers` need for `records` records.
+/// Measures how long `writers` writers take to commit `records` records.
 fn write(log: &mut Log<DirectDisk>, writers: u64, records: u64) -> Duration {
     let wake = log.wake_fd().expect("real files have one");
     let began = Instant::now();

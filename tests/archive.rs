@@ -1,6 +1,6 @@
-//! `coredctl archive` follows a source, and every revision of it can be restored: with the same revision, the same HashKV
-//! and its leases. The source is cored, and with `--ignored` an etcd: `CORED_TEST_ETCD=/path/to/etcd`, or the one
-//! that `tests/clients/run` has built.
+//! `coredctl archive` archives a source, and any revision can be restored with the same revision
+//! number, HashKV and leases. The source is cored or, with `--ignored`, etcd
+//! (`CORED_TEST_ETCD=/path/to/etcd`, or the one built by `tests/clients/run`).
 
 mod common;
 
@@ -17,7 +17,7 @@ fn coredctl() -> Command {
     Command::new(env!("CARGO_BIN_EXE_coredctl"))
 }
 
-/// An archiver of the member at `port`, that has written `text`.
+/// Starts an archiver for the member at `port` and waits until it prints `text`.
 fn archive(directory: &Path, port: u16, text: &str) -> Process {
     let endpoints = format!("--endpoints=127.0.0.1:{port}");
     let archiver = Process::spawn(coredctl().arg("archive").arg(directory).arg(endpoints));
@@ -25,7 +25,7 @@ fn archive(directory: &Path, port: u16, text: &str) -> Process {
     archiver
 }
 
-/// Restores a moment, once the archive has it.
+/// Restores a point in time, waiting until the archive contains it.
 fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
     let place = Place::new();
     let peer = format!("http://127.0.0.1:{}", place.peer);
@@ -54,13 +54,13 @@ fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
     }
 }
 
-/// The newest revision and HashKV.
+/// The latest revision and its HashKV.
 fn hash(server: &Server) -> (i64, u32) {
     let request = pb::HashKvRequest::default();
-    let answer: pb::HashKvResponse =
+    let response: pb::HashKvResponse =
         grpc::unary(server.place.client, "/etcdserverpb.Maintenance/HashKV", &request)
-            .expect("an answer");
-    (answer.header.expect("a header").revision, answer.hash)
+            .expect("a response");
+    (response.header.expect("a header").revision, response.hash)
 }
 
 /// Puts and deletes keys in one transaction, some with a lease.
@@ -83,12 +83,12 @@ fn transact(server: &Server, number: usize) {
     ];
     let success = requests.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
     let txn = pb::TxnRequest { success, ..<_>::default() };
-    let answer: pb::TxnResponse =
+    let response: pb::TxnResponse =
         grpc::unary(server.place.client, "/etcdserverpb.KV/Txn", &txn).expect("a write");
-    assert!(answer.succeeded);
+    assert!(response.succeeded);
 }
 
-fn every_moment_can_be_restored(place: Place) {
+fn every_revision_can_be_restored(place: Place) {
     let mut source = Server::start_in(place, |_| ());
     let directory = common::directory();
     source.put("before", "1");
@@ -109,7 +109,7 @@ fn every_moment_can_be_restored(place: Place) {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock");
     let at = format!("--at={}", timestamp(since_1970.as_micros() as u64 + 1000));
 
-    // The archiver dies, and goes on where it was, although the source was restarted, too.
+    // A killed archiver resumes where it stopped, even though the source restarted too.
     archiver.kill();
     transact(&source, 6);
     source.crash();
@@ -125,7 +125,7 @@ fn every_moment_can_be_restored(place: Place) {
         let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
         let path = "/etcdserverpb.Lease/LeaseTimeToLive";
         let lease: pb::LeaseTimeToLiveResponse =
-            grpc::unary(restored.place.client, path, &request).expect("an answer");
+            grpc::unary(restored.place.client, path, &request).expect("a response");
         assert_eq!((lease.granted_ttl, lease.keys.len()), (1234, usize::from(revision > 2)));
     }
     let by_time = restore(directory.path(), &[&at]).err();
@@ -136,18 +136,18 @@ fn every_moment_can_be_restored(place: Place) {
 }
 
 #[test]
-fn every_moment_of_cored_can_be_restored() {
-    every_moment_can_be_restored(Place::new());
+fn every_revision_of_cored_can_be_restored() {
+    every_revision_can_be_restored(Place::new());
 }
 
 #[test]
 #[ignore = "needs an etcd"]
-fn every_moment_of_etcd_can_be_restored() {
-    every_moment_can_be_restored(Place { binary: common::etcd(), ..Place::new() });
+fn every_revision_of_etcd_can_be_restored() {
+    every_revision_can_be_restored(Place { binary: common::etcd(), ..Place::new() });
 }
 
 #[test]
-fn a_gap_is_noticed_and_a_new_snapshot_made() {
+fn a_gap_is_detected_and_a_new_snapshot_taken() {
     let source = Server::start();
     let directory = common::directory();
     let port = source.place.client;

@@ -1,6 +1,6 @@
-//! Users and roles, tested with the real binary: security holes that other stores had, each with
-//! its number; streams whose client loses its permission; and secrets, which must not appear in any
-//! file or log line. `tests/clients/auth` tests every call with every kind of user.
+//! Authentication and authorization in the real binary: known vulnerabilities of other stores,
+//! streams whose client loses its permission, and secrets leaking into files or logs.
+//! `tests/clients/auth` tests every RPC with every kind of user.
 
 mod common;
 
@@ -24,8 +24,8 @@ const DENIED_WATCH: &str =
     "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const FAILED: (i32, &str) = (3, "etcdserver: authentication failed, invalid user ID or password");
 
-/// Sends a call, with a token if it is not empty. Returns the answer, or the code and text of the
-/// error.
+/// Makes a call, with `token` unless it is empty. Returns the response, or the error code and
+/// message.
 fn ask<A: Message + Default>(
     server: &Server,
     token: &str,
@@ -39,7 +39,7 @@ fn ask<A: Message + Default>(
     }
     let reply = grpc::call(server.place.client, &call);
     match reply.code {
-        0 => Ok(A::decode(reply.messages[0].clone()).expect("an answer of this kind")),
+        0 => Ok(A::decode(reply.messages[0].clone()).expect("a response of this type")),
         code => Err((code, reply.text)),
     }
 }
@@ -51,7 +51,7 @@ fn refused(
     path: &str,
     request: &impl Message,
 ) -> Option<(i32, String)> {
-    // A message without fields can decode any answer.
+    // An empty message type can decode any response.
     ask::<pb::AuthEnableRequest>(server, token, path, request).err()
 }
 
@@ -112,7 +112,7 @@ fn get(key: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: key.to_owned().into(), ..Default::default() }
 }
 
-/// Security holes that other stores had in the area of users and roles.
+/// Regression tests for authorization vulnerabilities found in other stores.
 #[test]
 fn known_security_holes_are_closed() {
     let server = guarded();
@@ -149,19 +149,19 @@ fn known_security_holes_are_closed() {
 
     // CVE-2026-44283: in a transaction, a put could return a previous value that the user may not
     // read, and could use a lease whose other keys the user may not write.
-    for refusable in
+    for forbidden in
         [pb::PutRequest { prev_kv: true, ..put("w/1") }, pb::PutRequest { lease: 7, ..put("w/1") }]
     {
-        assert!(is(refused(&server, ann, "KV/Put", &refusable), DENIED));
-        assert!(is(refused(&server, ann, "KV/Txn", &txn(Op::RequestPut(refusable))), DENIED));
+        assert!(is(refused(&server, ann, "KV/Put", &forbidden), DENIED));
+        assert!(is(refused(&server, ann, "KV/Txn", &txn(Op::RequestPut(forbidden))), DENIED));
     }
     assert_eq!(refused(&server, ann, "KV/Txn", &txn(Op::RequestPut(put("w/1")))), None);
 
-    // The time to live of a lease listed keys that the user may not read.
+    // LeaseTimeToLive listed keys that the user may not read.
     let time = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
     assert!(is(refused(&server, ann, "Lease/LeaseTimeToLive", &time), DENIED));
 
-    // A permission for an empty range was treated as one without an end.
+    // A permission for an empty range was treated as unbounded.
     let perm = Permission { perm_type: 0, key: "b".into(), range_end: "b".into() };
     let grant = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(perm) };
     let expected = (3, "etcdserver: invalid auth management");
@@ -171,17 +171,16 @@ fn known_security_holes_are_closed() {
     add_role(&server, root, "one", Type::Read, "k", "");
     add_user(&server, root, "bob", "bob's", "one");
     let bob = log_in(&server, "bob", "bob's").expect("logged in");
-    let mut watching = Watching::open(&server, &bob);
+    let mut stream = Watching::open(&server, &bob);
     let ranges = [("k", "\0"), ("k", "l"), ("", "\0"), ("k", "")];
-    let reasons = ranges.map(|(key, end)| watching.create(key, end).cancel_reason);
+    let reasons = ranges.map(|(key, end)| stream.create(key, end).cancel_reason);
     assert_eq!(reasons, [DENIED_WATCH, DENIED_WATCH, DENIED_WATCH, ""]);
 }
 
-/// A watch stream of a client.
 struct Watching {
     runtime: tokio::runtime::Runtime,
     requests: h2::SendStream<Bytes>,
-    /// The response headers, until the first answer has been read.
+    /// The pending response headers, until the first message has been read.
     response: Option<h2::client::ResponseFuture>,
     body: Option<h2::RecvStream>,
     pending: BytesMut,
@@ -204,7 +203,7 @@ impl Watching {
         Watching { runtime, requests, response, body: None, pending: BytesMut::new() }
     }
 
-    /// Creates a watcher and returns the answer.
+    /// Creates a watcher and returns the response.
     fn create(&mut self, key: &str, range_end: &str) -> pb::WatchResponse {
         let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
         let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
@@ -239,7 +238,7 @@ impl Watching {
 /// etcd checks permissions only when a watcher is created. cored cancels a watcher when its client
 /// may no longer read the keys. The other watchers of the stream continue.
 #[test]
-fn a_watcher_ends_with_the_permission_to_read_its_keys() {
+fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
     let server = guarded();
     let root = &*log_in(&server, "root", "root's").expect("logged in");
     add_role(&server, root, "more", Type::Read, "m/", "m0");
@@ -247,32 +246,31 @@ fn a_watcher_ends_with_the_permission_to_read_its_keys() {
     let grant = pb::AuthUserGrantRoleRequest { user: "bob".into(), role: "reader".into() };
     assert_eq!(refused(&server, root, "Auth/UserGrantRole", &grant), None);
 
-    let mut watching =
-        Watching::open(&server, &log_in(&server, "bob", "bob's").expect("logged in"));
-    let (more, a) = (watching.create("m/", "m0"), watching.create("a/", "a0"));
+    let mut stream = Watching::open(&server, &log_in(&server, "bob", "bob's").expect("logged in"));
+    let (more, a) = (stream.create("m/", "m0"), stream.create("a/", "a0"));
     assert!(!more.canceled && !a.canceled);
     let revoke = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "more".into() };
     assert_eq!(refused(&server, root, "Auth/UserRevokeRole", &revoke), None);
     assert_eq!(refused(&server, root, "KV/Put", &put("m/1")), None);
     assert_eq!(refused(&server, root, "KV/Put", &put("a/1")), None);
-    let ended = watching.receive();
+    let ended = stream.receive();
     assert!(ended.canceled && ended.watch_id == more.watch_id && ended.events.is_empty());
     assert_eq!(ended.cancel_reason, DENIED_WATCH);
-    let event = watching.receive();
+    let event = stream.receive();
     assert_eq!((event.watch_id, event.events.len()), (a.watch_id, 1));
 
-    // A new password ends all streams that were opened with the old one.
+    // Changing the password closes all streams that were opened with the old one.
     let change = pb::AuthUserChangePasswordRequest {
         name: "bob".into(),
         password: "new".into(),
         ..Default::default()
     };
     assert_eq!(refused(&server, root, "Auth/UserChangePassword", &change), None);
-    assert!(watching.receive().canceled);
+    assert!(stream.receive().canceled);
 }
 
-/// CVE-2018-16886 and CVE-2020-15136, in which the gateway took the user from a certificate, are
-/// tested by `tests/clients/tls`.
+/// CVE-2018-16886 and CVE-2020-15136, where the gateway took the user from a certificate, are
+/// covered by `tests/clients/tls`.
 #[test]
 fn the_json_gateway_accepts_tokens() {
     let server = guarded();
@@ -295,7 +293,7 @@ fn the_json_gateway_accepts_tokens() {
         assert_eq!(http.response().expect("a response").status, expected, "{authorization}");
     }
 
-    // Keys and addresses of others are for root.
+    // These pages expose other users' keys and addresses, so only root may read them.
     let root = log_in(&server, "root", "root's").expect("logged in");
     for path in ["/debug/hot", "/debug/slow", "/debug/pprof/profile?seconds=1"] {
         for (authorization, expected) in
@@ -315,9 +313,9 @@ fn the_json_gateway_accepts_tokens() {
     }
 }
 
-/// CVE-2021-28235: the log contained the password of a login.
+/// CVE-2021-28235: the log contained the password of an Authenticate request.
 #[test]
-fn secrets_are_in_no_file_and_no_line_of_the_log() {
+fn secrets_never_appear_in_files_or_logs() {
     let secrets = ["planted-root", "planted-ann", "planted-later", "planted-wrong"];
     let log = common::directory();
     let log = log.path().join("log");
@@ -340,7 +338,7 @@ fn secrets_are_in_no_file_and_no_line_of_the_log() {
     assert_eq!(refused(&server, root, "Auth/UserChangePassword", &change), None);
     assert!(is(log_in(&server, "ann", secrets[3]).err(), FAILED));
     assert!(is(log_in(&server, secrets[3], secrets[3]).err(), FAILED));
-    // At first, users are stored only in the log, later in a checkpoint.
+    // Users are stored in the WAL at first, and in a checkpoint after the defragmentation.
     search(&server, &log, &secrets, &[root, &ann]);
     assert_eq!(refused(&server, root, "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
     search(&server, &log, &secrets, &[root, &ann]);
@@ -359,11 +357,13 @@ fn secrets_are_in_no_file_and_no_line_of_the_log() {
 }
 
 #[test]
-fn secret_flags_are_on_no_page_and_in_no_line_of_the_log() {
-    let mark = "planted-mark";
+fn secret_flags_never_appear_on_http_pages_or_in_logs() {
+    let secret = "planted-mark";
     let server = Server::start_with(|command| {
-        command.args(["--discovery-password", mark, "--log-level=debug", "--enable-pprof"]);
-        command.env("ETCD_DISCOVERY_USER", format!("ann:{mark}")).env("ETCD_ROOT_PASSWORD", mark);
+        command.args(["--discovery-password", secret, "--log-level=debug", "--enable-pprof"]);
+        command
+            .env("ETCD_DISCOVERY_USER", format!("ann:{secret}"))
+            .env("ETCD_ROOT_PASSWORD", secret);
     });
     for path in [
         "/",
@@ -377,12 +377,12 @@ fn secret_flags_are_on_no_page_and_in_no_line_of_the_log() {
         "/debug/pprof/cmdline",
         "/debug/pprof/profile?seconds=1",
     ] {
-        let page = server.http().request("GET", path, b"").expect("an answer").text();
-        assert!(!page.contains(mark), "{path}: {page}");
+        let page = server.http().request("GET", path, b"").expect("a response").text();
+        assert!(!page.contains(secret), "{path}: {page}");
         assert!(path != "/debug/vars" || page.contains("--discovery-password"), "{page}");
     }
     let output = server.process.output.text();
-    assert!(output.contains("ETCD_DISCOVERY_USER") && !output.contains(mark), "{output}");
+    assert!(output.contains("ETCD_DISCOVERY_USER") && !output.contains(secret), "{output}");
 }
 
 /// Panics if a secret is in the data directory, in the log or in the server's output, as text or as
@@ -391,8 +391,8 @@ fn search(server: &Server, log: &Path, secrets: &[&str], tokens: &[&str]) {
     let mut forms = Vec::new();
     for secret in secrets.iter().chain(tokens) {
         forms.push(secret.to_string());
-        // The base64 form of a secret in a longer text depends on its position, so there are three
-        // forms.
+        // A secret's base64 encoding depends on its alignment within the surrounding bytes, so
+        // there are three variants.
         forms.extend((0..3).map(|skip| {
             let whole = (secret.len() - skip) / 3 * 3;
             BASE64_STANDARD_NO_PAD.encode(&secret.as_bytes()[skip..skip + whole])

@@ -1,5 +1,5 @@
-//! Harmful input from the network: the sender gets an error, memory use stays bounded, and other
-//! clients notice nothing. Each test checks that with a connection that was opened before.
+//! Malicious and malformed network input. The sender gets an error, memory stays bounded, and other
+//! clients are unaffected, which each test checks on a connection opened beforehand.
 
 mod common;
 
@@ -19,8 +19,8 @@ use common::http::{b64, number};
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Reads until the server closes the connection. Returns what it has sent, or `None` if it did not
-/// close.
+/// Reads until the server closes the connection. Returns what it sent, or `None` if it never
+/// closed.
 fn drain(mut socket: TcpStream) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut piece = [0; 4096];
@@ -35,7 +35,7 @@ fn drain(mut socket: TcpStream) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn garbage_on_the_port() {
+fn garbage_on_the_port_closes_only_that_connection() {
     let mut attack = Attack::new();
     let noise: Vec<u8> =
         (0..70_000u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -52,11 +52,11 @@ fn garbage_on_the_port() {
         ("two lengths", b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ncontent-length: 3\r\ncontent-length: 4\r\n\r\n{}  ".to_vec()),
         ("a negative length", b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ncontent-length: -3\r\n\r\n{}".to_vec()),
         ("a bad chunk", b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n{}".to_vec()),
-        ("a preface with a fault", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rX".to_vec()),
+        ("a corrupt preface", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rX".to_vec()),
         ("frames on stream 0", [&settings[..], &[0, 0, 1, 0, 0, 0, 0, 0, 0, 7]].concat()),
         ("a frame of 16 MiB", [&settings[..], &[255, 255, 255, 0, 0, 0, 0, 0, 1]].concat()),
         ("headers that do not decode", [&settings[..], &[0, 0, 4, 1, 5, 0, 0, 0, 1, 255, 255, 255, 255]].concat()),
-        ("a window of nothing", [&settings[..], &[0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0]].concat()),
+        ("a zero window update", [&settings[..], &[0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0]].concat()),
         ("settings on a stream", [PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 1]].concat()),
         ("data before headers", [&settings[..], &[0, 0, 1, 0, 1, 0, 0, 0, 1, 7]].concat()),
     ] {
@@ -73,7 +73,7 @@ fn garbage_on_the_port() {
 }
 
 #[test]
-fn malformed_grpc() {
+fn malformed_grpc_is_rejected() {
     let mut attack = Attack::new();
     let good = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
     let raw = |body: &[u8]| {
@@ -83,7 +83,7 @@ fn malformed_grpc() {
     for (name, reply, code, text) in [
         ("a bad tag", raw(&frame(0, b"\xff\xff")), 13, broken),
         ("a length beyond the end", raw(&frame(0, b"\x0a\x7fa")), 13, broken),
-        ("a group without a beginning", raw(&frame(0, b"\x0a\x01a\x0c")), 13, broken),
+        ("an unmatched end-group tag", raw(&frame(0, b"\x0a\x01a\x0c")), 13, broken),
         ("field 0", raw(&frame(0, b"\x02\x01a")), 13, broken),
         (
             "an endless varint",
@@ -156,7 +156,7 @@ fn nested(depth: usize) -> Vec<u8> {
 }
 
 #[test]
-fn wrong_requests() {
+fn invalid_requests_are_rejected() {
     let mut attack = Attack::new();
     let good = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
     let call = |change: &dyn Fn(&mut Request<'static>)| {
@@ -200,18 +200,18 @@ fn wrong_requests() {
         ("GET", "/nothing", "", 404),
         ("GET", "/v2/keys", "", 404),
     ] {
-        let response = http.request(method, path, body.as_bytes()).expect("an answer");
+        let response = http.request(method, path, body.as_bytes()).expect("a response");
         assert_eq!(response.status, status, "{method} {path} {body}: {}", response.text());
     }
     let deep = format!("{{\"compare\":{}{}}}", "[".repeat(200_000), "]".repeat(200_000));
-    let response = http.request("POST", "/v3/kv/txn", deep.as_bytes()).expect("an answer");
+    let response = http.request("POST", "/v3/kv/txn", deep.as_bytes()).expect("a response");
     assert_eq!(response.status, 400, "{}", response.text());
     attack.assert_others_served("wrong requests");
 }
 
-/// Requests that are too large must be refused while they are being received, by gRPC and JSON.
+/// Covers both gRPC and JSON.
 #[test]
-fn oversize_requests() {
+fn oversized_requests_are_rejected_while_being_received() {
     let mut attack = Attack::new();
     let huge = pb::PutRequest {
         key: "k".into(),
@@ -221,11 +221,11 @@ fn oversize_requests() {
     let reply =
         grpc::call(attack.port(), &Request::new("/etcdserverpb.KV/Put", &huge.encode_to_vec()));
     assert!(reply.code == 8 || reply.broken.is_some(), "{reply:?}");
-    // A body without end: the server need not read all of it.
+    // An endless body. The server need not read all of it.
     let mut socket = attack.server.socket();
     socket
         .write_all(b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n")
-        .expect("the head is taken");
+        .expect("sent");
     let chunk = [b"10000\r\n".to_vec(), vec![b' '; 65_536], b"\r\n".to_vec()].concat();
     for _ in 0..2_000 {
         if socket.write_all(&chunk).is_err() {
@@ -234,19 +234,19 @@ fn oversize_requests() {
     }
     attack.assert_others_served("an endless body");
     drop(socket);
-    // A header without end.
+    // Endless headers.
     let mut socket = attack.server.socket();
-    socket.write_all(b"GET /health HTTP/1.1\r\n").expect("the first line is taken");
+    socket.write_all(b"GET /health HTTP/1.1\r\n").expect("sent");
     let line = format!("x-{}: {}\r\n", "n".repeat(100), "v".repeat(8_000));
     let refused = (0..4_000).any(|_| socket.write_all(line.as_bytes()).is_err());
-    assert!(refused, "32 MB of headers were taken");
-    attack.assert_others_served("an endless head");
+    assert!(refused, "32 MB of headers were accepted");
+    attack.assert_others_served("endless headers");
     attack.assert_grew_less_than(64 * MIB, "oversize");
 }
 
-/// Requests that never end, on many connections.
+/// Leaves a partial request on each of many connections.
 #[test]
-fn half_requests() {
+fn incomplete_requests_use_bounded_memory() {
     let mut attack = Attack::new();
     let mut open = Vec::new();
     for _ in 0..100 {
@@ -260,18 +260,18 @@ fn half_requests() {
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x05\x01\x04\0\0\0\x01",
         ] {
             let mut socket = attack.server.socket();
-            socket.write_all(part).expect("taken");
+            socket.write_all(part).expect("sent");
             open.push(socket);
         }
     }
-    attack.assert_others_served("half requests");
-    attack.assert_grew_less_than(128 * MIB, "700 half requests");
+    attack.assert_others_served("partial requests");
+    attack.assert_grew_less_than(128 * MIB, "700 partial requests");
     drop(open);
-    attack.assert_others_served("half requests, abandoned");
+    attack.assert_others_served("partial requests, abandoned");
 }
 
 #[test]
-fn ten_thousand_idle_connections() {
+fn ten_thousand_idle_connections_use_bounded_memory() {
     let limit = raise_nofile();
     let wanted = common::count("CORED_IDLE", 10_000)
         .min(usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(500));
@@ -282,7 +282,7 @@ fn ten_thousand_idle_connections() {
             .unwrap_or_else(|e| panic!("connection {i} of {wanted}: {e}"));
         if i % 2 == 0 {
             // A client that has connected but sends no requests, as in a connection pool.
-            socket.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).expect("taken");
+            socket.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).expect("sent");
         }
         idle.push(socket);
         if i % 2_000 == 0 {
@@ -295,7 +295,7 @@ fn ten_thousand_idle_connections() {
         &format!("{wanted} idle connections"),
     );
     drop(idle);
-    attack.assert_others_served("the end of the idle connections");
+    attack.assert_others_served("closing the idle connections");
 }
 
 /// Raises the limit of open files to its maximum and returns it. The server inherits it.
@@ -312,7 +312,7 @@ fn raise_nofile() -> u64 {
 
 /// CVE-2023-44487: streams are opened and reset as fast as possible.
 #[test]
-fn rapid_reset() {
+fn rapid_resets_use_bounded_memory() {
     let mut attack = Attack::new();
     let good = Request::new(
         RANGE,
@@ -343,7 +343,7 @@ fn rapid_reset() {
 
 /// Opens more streams than a connection allows, and leaves them open.
 #[test]
-fn streams_without_end() {
+fn unclosed_streams_use_bounded_memory() {
     let server =
         common::Server::start_with(|command| _ = command.arg("--max-concurrent-streams=10000"));
     let mut attack = Attack::on(server);
@@ -363,18 +363,18 @@ fn streams_without_end() {
             }
         };
         let _ = tokio::time::timeout(Duration::from_secs(5), flood).await;
-        // The streams are held while the task of the connection runs on.
+        // Hold the streams open while the connection task keeps running.
         tokio::time::sleep(Duration::from_millis(500)).await;
         println!("{} streams were opened", open.len());
     });
-    attack.assert_others_served("streams without end");
-    attack.assert_grew_less_than(128 * MIB, "streams without end");
+    attack.assert_others_served("unclosed streams");
+    attack.assert_grew_less_than(128 * MIB, "unclosed streams");
 }
 
-/// Frames that cost the sender almost nothing must not cost the server memory. The client never
-/// reads the answers, and some header blocks never end.
+/// Frames that are almost free to send must not cost the server memory. The client never reads the
+/// responses, and never finishes some header blocks.
 #[test]
-fn frame_floods() {
+fn frame_floods_use_bounded_memory() {
     let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8].to_vec();
     let settings = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 4, 0, 0, 255, 255].to_vec();
     let headers = [0, 0, 1, 1, 0, 0, 0, 0, 1, 0x82].to_vec();
@@ -393,7 +393,7 @@ fn frame_floods() {
     ] {
         let mut socket = attack.server.socket();
         socket.set_write_timeout(Some(Duration::from_secs(3))).expect("an option");
-        socket.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0], &first].concat()).expect("taken");
+        socket.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0], &first].concat()).expect("sent");
         let block = again.repeat((65_536 / again.len()).max(1));
         let mut sent = 0;
         while sent < again.len() * times && socket.write_all(&block).is_ok() {
@@ -404,12 +404,12 @@ fn frame_floods() {
     }
 }
 
-/// A client with 500 watchers that reads nothing. Not all of its events may be kept in memory, and
-/// writers must not wait for it.
+/// A client with 500 watchers reads nothing. The server must not buffer all its events, and writers
+/// must not block on it.
 #[test]
-fn a_watcher_that_does_not_read() {
+fn a_watcher_that_does_not_read_uses_bounded_memory() {
     let mut attack = Attack::new();
-    let mut deaf = attack.server.socket();
+    let mut stalled = attack.server.socket();
     let mut body = String::new();
     for _ in 0..500 {
         body += &json!({"create_request": {"key": b64("flood/"), "range_end": b64("flood0")}})
@@ -417,57 +417,56 @@ fn a_watcher_that_does_not_read() {
     }
     let head =
         format!("POST /v3/watch HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len());
-    deaf.write_all(&[head.as_bytes(), body.as_bytes()].concat()).expect("taken");
+    stalled.write_all(&[head.as_bytes(), body.as_bytes()].concat()).expect("sent");
     let value = "v".repeat(64 << 10);
     for i in 0..64 {
         attack
             .other_client
             .put(&format!("flood/{i}"), &value)
-            .expect("answered")
+            .expect("a response")
             .expect("accepted");
     }
     // 500 watches × 64 values × 64 KiB would be 2 GiB.
     attack.assert_others_served("a watcher that does not read");
     attack.assert_grew_less_than(512 * MIB, "a watcher that does not read");
-    drop(deaf);
-    attack.assert_others_served("the end of a watcher that did not read");
+    drop(stalled);
+    attack.assert_others_served("closing a watcher that did not read");
 }
 
-/// Clients that request large answers and do not read them.
+/// Clients request large responses and never read them.
 #[test]
-fn readers_that_do_not_read() {
+fn unread_responses_use_bounded_memory() {
     let mut attack = Attack::new();
     let value = "v".repeat(1 << 20);
     for i in 0..20 {
         attack
             .other_client
             .put(&format!("big/{i:02}"), &value)
-            .expect("answered")
+            .expect("a response")
             .expect("accepted");
     }
     attack.memory_bytes = attack.server.memory_bytes();
     let body = json!({"key": b64("big/"), "range_end": b64("big0")}).to_string();
     let head =
         format!("POST /v3/kv/range HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len());
-    let mut deaf = Vec::new();
+    let mut stalled = Vec::new();
     for _ in 0..8 {
         let mut socket = attack.server.socket();
-        // Many requests on one connection. None of the answers is read.
+        // Pipeline many requests on one connection without reading any response.
         for _ in 0..50 {
-            socket.write_all(&[head.as_bytes(), body.as_bytes()].concat()).expect("taken");
+            socket.write_all(&[head.as_bytes(), body.as_bytes()].concat()).expect("sent");
         }
-        deaf.push(socket);
+        stalled.push(socket);
     }
     attack.assert_others_served("readers that do not read");
-    // One answer per connection may wait in memory (27 MB as JSON), but not all 400.
+    // One response per connection may be buffered (27 MB as JSON), but not all 400.
     attack.assert_grew_less_than(1_500 * MIB, "readers that do not read");
-    drop(deaf);
-    attack.assert_others_served("the end of readers that did not read");
+    drop(stalled);
+    attack.assert_others_served("closing readers that did not read");
 }
 
-/// Clients that disconnect during a call must leave nothing behind.
 #[test]
-fn callers_that_leave() {
+fn clients_that_disconnect_mid_call_leak_nothing() {
     let mut attack = Attack::new();
     for i in 0..300 {
         let mut socket = attack.server.socket();
@@ -476,7 +475,7 @@ fn callers_that_leave() {
             "POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        socket.write_all(head.as_bytes()).expect("taken");
+        socket.write_all(head.as_bytes()).expect("sent");
         drop(socket);
         let mut watch = attack.server.socket();
         let body = json!({"create_request": {"key": b64("leave/")}}).to_string();
@@ -484,20 +483,19 @@ fn callers_that_leave() {
             "POST /v3/watch HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        watch.write_all(head.as_bytes()).expect("taken");
+        watch.write_all(head.as_bytes()).expect("sent");
         drop(watch);
     }
-    attack.assert_others_served("callers that leave");
-    // Each write happened completely and once, as the version shows.
+    attack.assert_others_served("disconnecting clients");
+    // The version shows that no write was applied more than once.
     let range = json!({"key": b64("leave/"), "range_end": b64("leave0")});
     let (_, answer) = attack.server.call("/v3/kv/range", &range);
     for kv in answer["kvs"].as_array().into_iter().flatten() {
         assert_eq!(number(&kv["version"]), 1, "{kv}");
     }
-    attack.assert_grew_less_than(64 * MIB, "callers that leave");
+    attack.assert_grew_less_than(64 * MIB, "disconnecting clients");
 }
 
-/// Calls of methods that do not exist return an error and cause no harm.
 #[test]
 fn calls_of_unknown_methods_return_an_error() {
     if common::stand_in() {

@@ -1,5 +1,5 @@
-//! Clusters of three members, each a process. Every member answers, and acknowledged writes survive
-//! the end of any member and of all members. Members are killed with kill -9, paused, or stopped.
+//! Three-member clusters of real processes, which are killed, paused or stopped. Every member
+//! serves requests, and acknowledged writes survive the failure of any or all members.
 
 mod common;
 
@@ -19,24 +19,24 @@ use prost::Message as _;
 use serde_json::{Value, json};
 
 #[test]
-fn every_member_answers_for_the_cluster() {
+fn every_member_serves_requests() {
     let cluster = Cluster::start();
     let leader = cluster.leader(&[0, 1, 2]);
     for at in 0..3 {
         let key = format!("through/{at}");
         let revision = Http::connect(cluster.members[at].place.client).put(&key, "v");
-        let revision = revision.expect("an answer").expect("a put is accepted");
+        let revision = revision.expect("a response").expect("a put is accepted");
         for other in 0..3 {
             let mut http = Http::connect(cluster.members[other].place.client);
-            assert_eq!(http.get(&key).expect("an answer").as_deref(), Some("v"), "linearizable");
+            assert_eq!(http.get(&key).expect("a response").as_deref(), Some("v"), "linearizable");
             let (_, answer) = cluster.call(other, "/v3/kv/range", &json!({ "key": b64(&key) }));
             assert_eq!(number(&answer["kvs"][0]["mod_revision"]), revision);
         }
     }
     cluster.wait_equal();
-    // All members return the same list. After a short time it contains the client URLs of all.
+    // All members return the same membership, which soon includes everyone's client URLs.
     let list = |at| cluster.call(at, "/v3/cluster/member/list", &json!({})).1["members"].clone();
-    wait_until("all members know where clients reach the others", || {
+    wait_until("all members know each other's client URLs", || {
         let known =
             |member: &Value| member["clientURLs"].as_array().is_some_and(|it| it.len() == 1);
         (0..3).all(|at| list(at).as_array().expect("members").iter().all(known))
@@ -45,7 +45,7 @@ fn every_member_answers_for_the_cluster() {
     assert_eq!((list(1), list(2)), (list(0), list(0)));
     for at in 0..3 {
         let mut http = Http::connect(cluster.members[at].place.client);
-        let mut page = |path: &str| http.request("GET", path, b"").expect("an answer");
+        let mut page = |path: &str| http.request("GET", path, b"").expect("a response");
         assert_eq!(page("/health").json()["health"], "true");
         assert_eq!(page("/readyz").status, 200);
         let metrics = page("/metrics").text();
@@ -57,9 +57,10 @@ fn every_member_answers_for_the_cluster() {
     }
 }
 
-/// Clients use a new token, or a new permission, at another member before that one could wait for it.
+/// A client uses a new token or permission at another member immediately, before it can have been
+/// applied there.
 #[test]
-fn logins_and_permissions_of_one_member_are_valid_at_all() {
+fn tokens_and_permissions_are_immediately_valid_on_every_member() {
     let cluster = Cluster::start_with("http", |_| vec!["--bcrypt-cost=4".to_owned()]);
     let call = |at, path: &str, body: Value| {
         let (status, answer) = cluster.call(at, &format!("/v3/auth/{path}"), &body);
@@ -124,7 +125,7 @@ fn nothing_acknowledged_is_lost_when_members_are_killed() {
 }
 
 #[test]
-fn members_that_check_each_others_certificates_survive_the_end_of_one() {
+fn a_cluster_with_mutual_tls_survives_losing_its_leader() {
     let directory = common::directory();
     let authority = Authority::new(directory.path(), "authority");
     let mut cluster = Cluster::start_with("https", |at| {
@@ -150,10 +151,10 @@ fn members_that_check_each_others_certificates_survive_the_end_of_one() {
 }
 
 #[test]
-fn members_make_their_own_certificates() {
+fn peer_auto_tls_generates_certificates() {
     let cluster = Cluster::start_with("https", |_| vec!["--peer-auto-tls".to_owned()]);
     let mut http = Http::connect(cluster.members[0].place.client);
-    http.put("a", "b").expect("an answer").expect("a put is accepted");
+    http.put("a", "b").expect("a response").expect("a put is accepted");
     cluster.wait_equal();
     for member in &cluster.members {
         assert!(member.place.data().join("fixtures/peer/cert.pem").exists());
@@ -161,7 +162,7 @@ fn members_make_their_own_certificates() {
 }
 
 #[test]
-fn a_paused_leader_is_replaced_and_follows_later() {
+fn a_paused_leader_is_replaced_and_rejoins_as_a_follower() {
     let cluster = Cluster::start();
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
@@ -180,10 +181,9 @@ fn a_paused_leader_is_replaced_and_follows_later() {
     cluster.wait_equal();
 }
 
-/// A new member copies all data before it accepts clients. So it answers each request, also those that were sent before it
-/// had the data.
+/// A new member copies all data before it accepts clients, so it can serve the very first request.
 #[test]
-fn a_new_member_answers_its_first_client() {
+fn a_new_member_serves_its_first_client() {
     let mut cluster = Cluster::alone();
     let keys = |from: usize| {
         let put =
@@ -205,9 +205,9 @@ fn a_new_member_answers_its_first_client() {
         });
         let mut client = client.expect("just seen");
         let put = client.put(&format!("first/{new}"), "x");
-        put.expect("an answer, not the end of the connection").expect("a put is accepted");
+        put.expect("a response, not a closed connection").expect("a put is accepted");
         let range = json!({ "key": b64("k/"), "range_end": b64("k0"), "count_only": true, "serializable": true });
-        let (status, answer) = client.call("/v3/kv/range", &range).expect("an answer");
+        let (status, answer) = client.call("/v3/kv/range", &range).expect("a response");
         assert_eq!((status, number(&answer["count"])), (200, 5000), "{answer}");
         cluster.wait_ready(new);
         let log = cluster.members[new].process.output.text();
@@ -217,7 +217,7 @@ fn a_new_member_answers_its_first_client() {
     cluster.wait_equal();
 }
 
-/// The leader does not keep many log entries for a follower that does not answer.
+/// The leader retains only a limited number of log entries for an unresponsive follower.
 #[test]
 fn a_paused_follower_costs_little_memory_and_catches_up() {
     let cluster = Cluster::start();
@@ -225,30 +225,30 @@ fn a_paused_follower_costs_little_memory_and_catches_up() {
     let (process, follower) = (&cluster.members[leader].process, (leader + 1) % 3);
     let most = process.anonymous_bytes() + (32 << 20);
     let mut waiting = Http::connect(cluster.members[follower].place.client);
-    waiting.put("before", "x").expect("an answer").expect("a put is accepted");
+    waiting.put("before", "x").expect("a response").expect("a put is accepted");
     cluster.members[follower].process.signal(libc::SIGSTOP);
     let mut client = Client::of(cluster.members[leader].place.client, PATIENCE);
     let put = pb::PutRequest { key: "a".into(), value: vec![7; 1 << 20].into(), ..<_>::default() };
     let mut revision = 0;
     for _ in 0..48 {
         let answer = client.call::<pb::PutResponse>("/etcdserverpb.KV/Put", &put);
-        revision = answer.expect("an answer").header.expect("a header").revision;
+        revision = answer.expect("a response").header.expect("a header").revision;
     }
-    // Otherwise, the leader needs memory for the old values.
+    // Compact, or the old values would still use the leader's memory.
     let compact = json!({ "revision": revision.to_string() });
     assert_eq!(cluster.call(leader, "/v3/kv/compaction", &compact).0, 200);
-    // The allocator returns free memory to the system only when it is used.
+    // The allocator only returns free memory to the OS while it is active, so keep writing.
     let small = pb::PutRequest { key: "b".into(), ..<_>::default() };
     wait_until("the leader has freed the entries", || {
-        client.call::<pb::PutResponse>("/etcdserverpb.KV/Put", &small).expect("an answer");
+        client.call::<pb::PutResponse>("/etcdserverpb.KV/Put", &small).expect("a response");
         process.anonymous_bytes() < most
     });
-    // The follower copies a checkpoint and starts again with it. First it answers its clients, though it may not know
-    // whether the leader has carried out their requests.
+    // The follower copies a checkpoint and restarts from it. Before that it responds to its
+    // clients, even if it cannot know whether the leader executed their requests.
     let put = json!({ "key": b64("c"), "value": b64("x") }).to_string();
     waiting.send("POST", "/v3/kv/put", put.as_bytes()).expect("the connection exists");
     cluster.members[follower].process.signal(libc::SIGCONT);
-    let answer = waiting.response().expect("an answer, not the end of the connection");
+    let answer = waiting.response().expect("a response, not a closed connection");
     assert!([200, 503].contains(&answer.status), "{}", answer.text());
     let port = cluster.members[follower].place.client;
     let range = json!({ "key": b64("a"), "keys_only": true, "serializable": true });
@@ -260,7 +260,7 @@ fn a_paused_follower_costs_little_memory_and_catches_up() {
 }
 
 #[test]
-fn leadership_moves_without_an_error() {
+fn leadership_transfer_causes_no_client_errors() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader(&[0, 1, 2]);
     let next = (leader + 1) % 3;
@@ -284,7 +284,7 @@ fn leadership_moves_without_an_error() {
     println!("leadership is moved: {longest:?} without a put, {failed} failed");
     assert_eq!(failed, 0);
 
-    // A leader that is stopped transfers the leadership before it ends. Only its own clients must
+    // On SIGTERM, a leader transfers leadership before it exits. Only its own clients have to
     // reconnect.
     writers.measure();
     cluster.members[next].process.signal(libc::SIGTERM);
@@ -299,7 +299,8 @@ fn leadership_moves_without_an_error() {
     cluster.wait_equal();
 }
 
-/// Clients ask so whether they still own a lock: with a comparison, and without any operation.
+/// Clients check that they still hold a lock with a transaction that has a compare and no
+/// operations.
 #[test]
 fn a_comparison_sees_all_acknowledged_writes_at_every_member() {
     let cluster = Cluster::start();
@@ -307,10 +308,10 @@ fn a_comparison_sees_all_acknowledged_writes_at_every_member() {
     let mut members: Vec<Http> = cluster.ports().into_iter().map(Http::connect).collect();
     for n in 0..300 {
         let value = n.to_string();
-        members[n % 3].put("owner", &value).expect("an answer").expect("a put is accepted");
+        members[n % 3].put("owner", &value).expect("a response").expect("a put is accepted");
         let compare = json!({ "key": b64("owner"), "target": "VALUE", "value": b64(&value) });
         let is_owner = json!({ "compare": [compare] });
-        let answer = members[(n + 1) % 3].call("/v3/kv/txn", &is_owner).expect("an answer");
+        let answer = members[(n + 1) % 3].call("/v3/kv/txn", &is_owner).expect("a response");
         assert_eq!(answer.1["succeeded"], true, "{n}: {answer:?}");
     }
 }
@@ -321,7 +322,7 @@ fn a_member_without_a_leader_reports_it() {
     let leader = cluster.leader(&[0, 1, 2]);
     Http::connect(cluster.members[leader].place.client)
         .put("a", "b")
-        .expect("an answer")
+        .expect("a response")
         .expect("a put");
     cluster.wait_equal();
     (1..3).for_each(|step| cluster.members[(leader + step) % 3].process.kill());
@@ -335,7 +336,7 @@ fn a_member_without_a_leader_reports_it() {
         wait_until("it has no leader", || cluster.status(leader)["leader"].is_null());
         assert_eq!(cluster.status(leader)["errors"], json!(["etcdserver: no leader"]));
         let mut http = Http::connect(port);
-        let mut page = |path: &str| http.request("GET", path, b"").expect("an answer");
+        let mut page = |path: &str| http.request("GET", path, b"").expect("a response");
         let health = page("/health");
         assert_eq!((health.status, &health.json()["reason"]), (503, &json!("RAFT NO LEADER")));
         assert_eq!(page("/livez").status, 200, "a restart of this process would not help");
@@ -349,14 +350,15 @@ fn a_member_without_a_leader_reports_it() {
     }
 }
 
-/// The other members of a cluster are lost for good. The last one continues without them, and gets new ones.
+/// The other members are permanently lost. The survivor continues with `--force-new-cluster` and
+/// gains new members.
 #[test]
-fn a_member_that_has_lost_the_others_begins_a_new_cluster() {
+fn a_sole_survivor_can_force_a_new_cluster() {
     let mut cluster = Cluster::start();
     let put = |cluster: &Cluster, at: usize, key: &str| {
         let port = cluster.members[at].place.client;
-        // The logs are so long that the new cluster begins before all of it is installed.
-        Http::connect(port).put(key, &"x".repeat(300_000)).expect("an answer").expect("a put")
+        // Large values, so that the new cluster starts before the whole log has been applied.
+        Http::connect(port).put(key, &"x".repeat(300_000)).expect("a response").expect("a put")
     };
     let revision = (0..20).map(|n| put(&cluster, 0, &format!("before/{n}"))).max();
     cluster.wait_equal();
@@ -375,7 +377,7 @@ fn a_member_that_has_lost_the_others_begins_a_new_cluster() {
     assert_eq!(number(&answer["count"]), 20);
     assert_eq!(Some(put(&cluster, 1, "after")), revision.map(|revision| revision + 1));
 
-    // It stays alone without the flag, and can get other members.
+    // It stays a single-member cluster without the flag, and new members can join.
     cluster.members[1].process.kill();
     cluster.start_again(1);
     cluster.wait_ready(1);
@@ -384,21 +386,22 @@ fn a_member_that_has_lost_the_others_begins_a_new_cluster() {
     put(&cluster, 3, "with another one");
     cluster.wait_equal_among(&[1, 3]);
 
-    // The others come back after all. They are a majority of their list, and do not believe that they were removed.
+    // The lost members come back. They form a majority of the old membership and continue as a
+    // separate cluster.
     for at in [0, 2] {
         cluster.start_again(at);
         let output = &cluster.members[at].process.output;
-        let says = output.wait_for("data of different clusters with the same name", 0);
-        assert!(says, "{}", output.text());
+        let is_logged = output.wait_for("data of different clusters with the same name", 0);
+        assert!(is_logged, "{}", output.text());
     }
     cluster.wait_ready(0);
     put(&cluster, 0, "in the old cluster");
     assert_eq!((cluster.member_ids(0).len(), cluster.member_ids(1).len()), (3, 2));
 }
 
-/// Members of new clusters that are not told who the others are.
+/// Bootstraps new clusters through discovery instead of `--initial-cluster`.
 #[test]
-fn members_find_each_other_in_dns_and_in_another_cluster() {
+fn members_discover_each_other_through_dns_and_a_discovery_service() {
     let places: Vec<Place> = (0..5).map(|_| Place::new()).collect();
     let nameserver = nameserver(vec![
         ("_etcd-server-x._tcp.example.test", vec![places[0].peer, places[1].peer]),
@@ -418,7 +421,7 @@ fn members_find_each_other_in_dns_and_in_another_cluster() {
     let names = |at: usize| {
         let list = || {
             let mut http = Http::connect(places[at].client);
-            let (_, answer) = http.call("/v3/cluster/member/list", &json!({})).expect("an answer");
+            let (_, answer) = http.call("/v3/cluster/member/list", &json!({})).expect("a response");
             let members = answer["members"].as_array().expect("members").iter();
             let mut names: Vec<_> = members.map(|member| member["name"].clone()).collect();
             names.sort_by_key(ToString::to_string);
@@ -432,7 +435,7 @@ fn members_find_each_other_in_dns_and_in_another_cluster() {
     in_dns.iter().for_each(serves);
     names(0);
 
-    // The first cluster is where the members of the second one find each other.
+    // The first cluster acts as the discovery service for the second.
     let size = "/_etcd/registry/token/_config/size";
     let coredctl = Command::new(env!("CARGO_BIN_EXE_coredctl"))
         .env("CORED_NAMESERVER", &nameserver)
@@ -453,19 +456,19 @@ fn members_find_each_other_in_dns_and_in_another_cluster() {
     assert!(log.contains("discovery: cluster is full"), "{log}");
 }
 
-/// A member gets others one by one without a stop. Each of them begins with a copy of a checkpoint, since the logs of a
-/// member alone keep nothing for others. Then the first one is replaced.
+/// A single member gains others one by one, without downtime. Each starts from a copied checkpoint,
+/// because a single member retains no log entries for others. Then the first member is replaced.
 #[test]
 fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     let mut cluster = Cluster::alone();
     let first = cluster.member_ids(0)[0].clone();
     let mut http = Http::connect(cluster.members[0].place.client);
     for n in 0..100 {
-        http.put(&format!("before/{n}"), "x").expect("an answer").expect("a put");
+        http.put(&format!("before/{n}"), "x").expect("a response").expect("a put");
     }
     let put = |cluster: &Cluster, at: usize, key: &str| {
         let port = cluster.members[at].place.client;
-        let revision = Http::connect(port).put(key, "x").expect("an answer").expect("a put");
+        let revision = Http::connect(port).put(key, "x").expect("a response").expect("a put");
         assert!(revision > 1);
     };
     cluster.grow(0, false);
@@ -473,7 +476,7 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     let learner = cluster.grow(1, true);
     wait_until("its metrics say that it is a learner", || {
         let mut http = Http::connect(cluster.members[2].place.client);
-        let metrics = http.request("GET", "/metrics", b"").expect("an answer").text();
+        let metrics = http.request("GET", "/metrics", b"").expect("a response").text();
         metrics.lines().any(|line| line == "etcd_server_is_learner 1")
     });
     let promote = json!({ "ID": learner });
@@ -487,13 +490,13 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     assert_eq!(cluster.member_ids(0).len(), 3);
     let writers = Writers::start(cluster.ports());
     writers.wait_for(100);
-    // Everybody knows the members after a start.
+    // The membership survives a restart of all members.
     (0..3).for_each(|at| cluster.members[at].process.kill());
     (0..3).for_each(|at| cluster.start_again(at));
     (0..3).for_each(|at| cluster.wait_ready(at));
     writers.wait_for(100);
 
-    // The first one dies with its disk. An empty one may not take its place.
+    // The first member loses its disk. It must not rejoin with an empty data directory.
     cluster.members[0].process.kill();
     std::fs::remove_dir_all(cluster.members[0].place.data()).expect("removed");
     cluster.start_again(0);
@@ -509,7 +512,8 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     writers.end(&cluster, &[1, 2, 3]);
     cluster.wait_equal_among(&[1, 2, 3]);
 
-    // A member that is removed ends, and knows why it cannot start again. Also the leader can be asked to remove itself.
+    // A removed member exits, and reports the removal if restarted. The leader can also remove
+    // itself.
     let leader = cluster.leader(&[1, 2, 3]);
     let gone = cluster.status(leader)["header"]["member_id"].clone();
     let remove = json!({ "ID": gone });
@@ -523,7 +527,7 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
 }
 
 #[test]
-fn members_compare_their_data_and_repair_what_is_damaged() {
+fn members_compare_hashes_and_repair_corruption() {
     if common::stand_in() {
         return;
     }
@@ -534,7 +538,7 @@ fn members_compare_their_data_and_repair_what_is_damaged() {
     ];
     let mut cluster = Cluster::start_with("http", |_| flags.map(str::to_owned).to_vec());
     let leader = cluster.leader(&[0, 1, 2]);
-    // They are compared while they change.
+    // Hash checks run concurrently with writes.
     let writers = Writers::start(cluster.ports());
     for line in ["\"number-of-peers-checked\":2", "successfully checked hash on whole cluster"] {
         writers.wait_for(100);
@@ -555,7 +559,7 @@ fn members_compare_their_data_and_repair_what_is_damaged() {
     let damaged = (leader + 1) % 3;
     let (status, answer) = cluster.call(damaged, "/v3/maintenance/defragment", &json!({}));
     assert_eq!(status, 200, "{answer}");
-    // A bit changes while the member is stopped.
+    // Flip a bit while the member is stopped.
     cluster.members[damaged].process.signal(libc::SIGTERM);
     cluster.members[damaged].process.end();
     let blocks = newest_blocks(&cluster.members[damaged].place.data());
@@ -569,13 +573,13 @@ fn members_compare_their_data_and_repair_what_is_damaged() {
     assert!(output.wait_for(restarts, 0), "{}", output.text());
     let began = output.text().find(restarts).expect("just seen");
     assert!(output.wait_for(common::READY, began), "{}", output.text());
-    wait_until("the alarm is ended", || (0..3).all(|at| !is_alarmed(&cluster, at)));
+    wait_until("the alarm is cleared", || (0..3).all(|at| !is_alarmed(&cluster, at)));
     cluster.wait_equal();
     let put = Http::connect(cluster.members[damaged].place.client).put("after", "repair");
-    put.expect("an answer").expect("a put is accepted");
+    put.expect("a response").expect("a put is accepted");
 }
 
-/// The newest file of blocks in a data directory.
+/// The latest `.blocks` file in a data directory.
 fn newest_blocks(data: &Path) -> PathBuf {
     let files = std::fs::read_dir(data.join("member/checkpoint")).expect("readable");
     let files = files.map(|entry| entry.expect("readable").path());

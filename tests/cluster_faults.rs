@@ -1,10 +1,10 @@
-//! Clusters whose network, processes and disks fail while clients use them. The members are real
-//! processes. Their connections go through proxies, which cut, freeze or delay single directions.
+//! Clusters of real processes under client load while the network, processes and disks fail. Peer
+//! connections go through proxies that can drop, freeze or delay each direction separately.
 //!
-//! In every test, the clients compete for a few keys and record what they see. At the end it must
-//! be linearizable, and all members must have the same history. `CORED_FAULT_SECONDS` is the
-//! duration of the test with random faults, `CORED_FAULT_MEMBERS` its number of members, and
-//! `CORED_FAULT_SEED` decides the order of the faults.
+//! In every test, clients contend for a few keys and record what they see. The result must be
+//! linearizable, and all members must have the same history. The random fault test takes its
+//! duration from `CORED_FAULT_SECONDS`, its cluster size from `CORED_FAULT_MEMBERS` and its seed
+//! from `CORED_FAULT_SEED`.
 
 mod common;
 
@@ -26,10 +26,10 @@ use common::random::Random;
 use common::workload::{PUT, RANGE, Workload, get, put};
 use common::{PATIENCE, Process};
 
-/// How long clients wait for an answer before they ask the next member.
-const SOON: Duration = Duration::from_secs(1);
+/// How long clients wait for a response before trying the next member.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The longest time for which a server lets a request wait: five seconds and two election timeouts.
+/// The server's request timeout: five seconds plus two election timeouts.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 const UNAVAILABLE: i32 = 14;
@@ -46,10 +46,11 @@ fn term(cluster: &Cluster, at: usize) -> String {
     cluster.status(at)["raftTerm"].as_str().expect("a term").to_owned()
 }
 
-/// Checks that a request fails with an error of etcd for a member without a leader, in etcd's time.
+/// Asserts that a request fails within etcd's timeout, with an error that etcd returns when it has
+/// no leader.
 fn assert_times_out<A>(began: Instant, answer: Result<A, Failure>) {
     let took = began.elapsed();
-    let Err(Failure::Status(code, text)) = answer else { panic!("it has an answer") };
+    let Err(Failure::Status(code, text)) = answer else { panic!("expected an error status") };
     println!("{text:?} after {took:?}");
     assert_eq!(code, UNAVAILABLE, "{text}");
     let is_known =
@@ -59,14 +60,14 @@ fn assert_times_out<A>(began: Instant, answer: Result<A, Failure>) {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_steps_down_and_the_others_go_on() {
+fn a_partitioned_leader_steps_down_and_the_others_continue() {
     let (cluster, network) = Cluster::start_through_proxies(3);
-    let work = Workload::start(cluster.ports(), SOON);
+    let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let old = cluster.leader(&all(&cluster));
     let port = cluster.members[old].place.client;
     network.separate(&[old], Way::Frozen);
-    // The member does not know yet that it is alone.
+    // The member does not know yet that it is partitioned.
     let write = thread::spawn(move || {
         let began = Instant::now();
         let mut client = Client::of(port, PATIENCE);
@@ -79,10 +80,10 @@ fn a_leader_that_is_cut_off_steps_down_and_the_others_go_on() {
     let no_leader = Failure::Status(UNAVAILABLE, "etcdserver: no leader".to_owned());
     let answer = strict.call::<pb::RangeResponse>(RANGE, &get(&work.key()));
     assert_eq!(answer, Err(no_leader));
-    // It still has its data, which may be old.
+    // It still serves serializable reads, which may be stale.
     let serializable = pb::RangeRequest { serializable: true, ..get(&work.key()) };
     let answer = Client::of(port, PATIENCE).call::<pb::RangeResponse>(RANGE, &serializable);
-    assert_eq!(answer.expect("an answer").count, 1);
+    assert_eq!(answer.expect("a response").count, 1);
     let began = Instant::now();
     let answer = Client::of(port, PATIENCE).call::<pb::RangeResponse>(RANGE, &get(&work.key()));
     assert_times_out(began, answer);
@@ -97,7 +98,7 @@ fn a_leader_that_is_cut_off_steps_down_and_the_others_go_on() {
 #[test]
 fn a_leader_that_only_sends_or_only_receives_is_replaced() {
     let (cluster, network) = Cluster::start_through_proxies(3);
-    let work = Workload::start(cluster.ports(), SOON);
+    let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     for receives in [false, true] {
         let old = cluster.leader(&all(&cluster));
@@ -115,11 +116,11 @@ fn a_leader_that_only_sends_or_only_receives_is_replaced() {
     work.end(&cluster);
 }
 
-/// A follower that hears nothing wants to be elected. The others have a leader and refuse.
+/// A follower that receives nothing campaigns. The others have a leader and reject it.
 #[test]
 fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
     let (cluster, network) = Cluster::start_through_proxies(3);
-    let work = Workload::start(cluster.ports(), SOON);
+    let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let leader = cluster.leader(&all(&cluster));
     let before = term(&cluster, leader);
@@ -139,10 +140,10 @@ fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
     work.end(&cluster);
 }
 
-/// The clients wait for the paused members. So they see what these answer when they continue. Their keys are on
+/// Clients wait for the paused members, so they see what those return on resuming. The keys span
 /// several lanes.
 #[test]
-fn paused_members_continue_without_old_data() {
+fn resumed_members_never_serve_stale_data() {
     let mut cluster = Cluster::start_with("http", |_| vec!["--log-level=debug".to_owned()]);
     let work = Workload::start(cluster.ports(), PATIENCE);
     let leader = cluster.leader(&all(&cluster));
@@ -165,7 +166,7 @@ fn paused_members_continue_without_old_data() {
     }
 }
 
-/// Ends a member, and returns the lanes that have writes in its log.
+/// Kills a member and returns the lanes that have writes in its log.
 fn lanes_with_writes(member: &mut Member) -> BTreeSet<String> {
     member.process.kill();
     let mut dump = Command::new(common::binary());
@@ -176,11 +177,11 @@ fn lanes_with_writes(member: &mut Member) -> BTreeSet<String> {
 }
 
 #[test]
-fn clients_notice_nothing_when_all_members_restart_one_by_one() {
+fn a_rolling_restart_causes_no_client_errors() {
     let mut cluster = Cluster::start();
     let work = Workload::start(cluster.ports(), PATIENCE);
     work.wait_for(200);
-    // The leader last, so that each of them has led.
+    // Restart the leader last, so that leadership also moves to a restarted member.
     let leader = cluster.leader(&all(&cluster));
     for at in others(&cluster, leader).into_iter().chain([leader]) {
         cluster.members[at].process.signal(libc::SIGTERM);
@@ -196,9 +197,9 @@ fn clients_notice_nothing_when_all_members_restart_one_by_one() {
 }
 
 #[test]
-fn five_members_survive_the_end_of_two() {
+fn five_members_survive_losing_two() {
     let (mut cluster, _network) = Cluster::start_through_proxies(5);
-    let work = Workload::start(cluster.ports(), SOON);
+    let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let leader = cluster.leader(&all(&cluster));
     let ended = [leader, (leader + 1) % 5];
@@ -212,29 +213,29 @@ fn five_members_survive_the_end_of_two() {
     work.end(&cluster);
 }
 
-/// Restarts a member so that its disk can fail.
-fn with_a_disk(cluster: &mut Cluster, at: usize) -> Disk {
+/// Restarts a member with disk fault injection.
+fn restart_with_failing_disk(cluster: &mut Cluster, at: usize) -> Disk {
     cluster.members[at].process.signal(libc::SIGTERM);
     let (status, log) = cluster.members[at].process.end();
     assert!(status.success(), "{log}");
-    let disk = start_with_a_disk(cluster, at);
+    let disk = start_with_failing_disk(cluster, at);
     cluster.wait_ready(at);
     disk
 }
 
-/// Starts a member that has ended, so that its disk can fail.
-fn start_with_a_disk(cluster: &mut Cluster, at: usize) -> Disk {
+/// Starts a stopped member with disk fault injection.
+fn start_with_failing_disk(cluster: &mut Cluster, at: usize) -> Disk {
     let mut disk = None;
     let data = cluster.members[at].place.data();
     cluster.start_again_with(at, |command| disk = Some(Disk::of(command, &data)));
-    disk.expect("just made")
+    disk.expect("just created")
 }
 
 #[test]
-fn a_member_whose_disk_fails_ends_and_the_others_go_on() {
+fn a_member_whose_disk_fails_exits_and_the_others_continue() {
     let mut cluster = Cluster::start();
-    let disks: Vec<Disk> = (0..3).map(|at| with_a_disk(&mut cluster, at)).collect();
-    let work = Workload::start(cluster.ports(), SOON);
+    let disks: Vec<Disk> = (0..3).map(|at| restart_with_failing_disk(&mut cluster, at)).collect();
+    let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let leader = cluster.leader(&all(&cluster));
     for at in [leader, (leader + 1) % 3] {
@@ -243,7 +244,7 @@ fn a_member_whose_disk_fails_ends_and_the_others_go_on() {
         assert_eq!(status.code(), Some(20), "{log}");
         cluster.leader(&others(&cluster, at));
         work.wait_for(200);
-        // The new disk has the same files.
+        // Restart with the same files on a healthy disk.
         cluster.start_again(at);
         cluster.wait_ready(at);
         cluster.leader(&all(&cluster));
@@ -254,15 +255,15 @@ fn a_member_whose_disk_fails_ends_and_the_others_go_on() {
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// Restarts all members so that their disks can fail, and starts a workload.
-fn with_disks(cluster: &mut Cluster) -> (Vec<Disk>, Workload) {
-    let disks = (0..3).map(|at| with_a_disk(cluster, at)).collect();
-    let work = Workload::start(cluster.ports(), SOON);
+/// Restarts all members with disk fault injection, and starts a workload.
+fn restart_all_with_failing_disks(cluster: &mut Cluster) -> (Vec<Disk>, Workload) {
+    let disks = (0..3).map(|at| restart_with_failing_disk(cluster, at)).collect();
+    let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     (disks, work)
 }
 
-/// Whether a member says that its disk is full.
+/// Whether a member reports that its disk is full.
 fn is_full(cluster: &Cluster, at: usize) -> bool {
     let errors = &cluster.status(at)["errors"];
     errors.as_array().is_some_and(|it| it.contains(&json!("the disk of this member is full")))
@@ -272,30 +273,31 @@ fn alarms(cluster: &Cluster) -> serde_json::Value {
     cluster.call(0, "/v3/maintenance/alarm", &json!({ "action": "GET" })).1["alarms"].take()
 }
 
-/// Fills a part of a log, which then needs its next segment. Returns whether that was refused.
-fn put_much(client: &mut Client) -> bool {
+/// Writes a large value to push the log towards its next segment. Returns whether the write was
+/// rejected for lack of space.
+fn put_large(client: &mut Client) -> bool {
     let large = put("large", &"x".repeat(256 << 10));
     let no_space = Failure::Status(8, NO_SPACE.to_owned());
     client.call::<pb::PutResponse>(PUT, &large).err() == Some(no_space)
 }
 
 #[test]
-fn a_full_disk_of_the_leader_refuses_no_writes_and_another_member_leads() {
+fn a_leader_with_a_full_disk_transfers_leadership_and_rejects_no_writes() {
     let mut cluster = Cluster::start();
-    let (disks, work) = with_disks(&mut cluster);
+    let (disks, work) = restart_all_with_failing_disks(&mut cluster);
     let full = cluster.leader(&all(&cluster));
     disks[full].set(Health::Full);
     let mut client = Client::new(cluster.ports(), 0, PATIENCE);
     wait_until("the member finds its disk full", || {
-        assert!(!put_much(&mut client), "two members have space");
+        assert!(!put_large(&mut client), "two members have space");
         is_full(&cluster, full)
     });
     wait_until("another member leads", || cluster.leader(&all(&cluster)) != full);
     work.wait_for(200);
-    assert!(!put_much(&mut client), "two members have space");
+    assert!(!put_large(&mut client), "two members have space");
     assert!(alarms(&cluster).is_null(), "no alarm is raised");
     let port = cluster.members[full].place.client;
-    let health = common::Http::connect(port).request("GET", "/health", b"").expect("an answer");
+    let health = common::Http::connect(port).request("GET", "/health", b"").expect("a response");
     let reason = "the disk of this member is full";
     assert_eq!(health.text(), format!("{{\"health\":\"true\",\"reason\":\"{reason}\"}}"));
     disks[full].set(Health::Sound);
@@ -306,66 +308,66 @@ fn a_full_disk_of_the_leader_refuses_no_writes_and_another_member_leads() {
 #[test]
 fn writes_wait_for_space_only_while_a_majority_has_none() {
     let mut cluster = Cluster::start();
-    let (disks, work) = with_disks(&mut cluster);
+    let (disks, work) = restart_all_with_failing_disks(&mut cluster);
     let full = others(&cluster, cluster.leader(&all(&cluster)));
     full.iter().for_each(|at| disks[*at].set(Health::Full));
     let mut client = Client::new(cluster.ports(), 0, PATIENCE);
-    wait_until("writes are refused", || put_much(&mut client));
+    wait_until("writes are rejected", || put_large(&mut client));
     let mut ids: Vec<u64> = full.iter().map(|at| cluster.id(*at)).collect();
     ids.sort_unstable();
     let raised = ids.iter().map(|id| json!({"memberID": id.to_string(), "alarm": "NOSPACE"}));
     assert_eq!(alarms(&cluster), raised.collect::<serde_json::Value>());
     for port in cluster.ports() {
-        // Every member still reads and deletes.
+        // Reads and deletes still work on every member.
         let mut client = Client::of(port, PATIENCE);
         let answer = client.call::<pb::RangeResponse>(RANGE, &get(&work.key()));
-        assert_eq!(answer.expect("an answer").count, 1);
+        assert_eq!(answer.expect("a response").count, 1);
         let delete = pb::DeleteRangeRequest { key: "large".into(), ..<_>::default() };
         let answer =
             client.call::<pb::DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", &delete);
-        answer.expect("an answer");
+        answer.expect("a response");
     }
     disks[full[0]].set(Health::Sound);
-    // Nobody ends the alarm.
+    // The alarm clears without operator action.
     work.wait_for(200);
     assert!(alarms(&cluster).is_null(), "no alarm is raised");
     disks[full[1]].set(Health::Sound);
     work.end(&cluster);
 }
 
-/// Starts a member again after a kill.
+/// Restarts a killed member.
 fn start_killed(cluster: &mut Cluster, disks: &mut [Option<Disk>], at: usize) {
     match &mut disks[at] {
-        Some(disk) => *disk = start_with_a_disk(cluster, at),
+        Some(disk) => *disk = start_with_failing_disk(cluster, at),
         None => cluster.start_again(at),
     }
 }
 
-/// What is wrong with a cluster.
+/// The fault injector and the faults currently in effect.
 struct Faults {
     network: Network,
     disks: Vec<Option<Disk>>,
-    /// The network works between all other members.
+    /// Members affected by a network fault. All others can reach each other.
     cut_off: BTreeSet<usize>,
     random: Random,
 }
 
 impl Faults {
-    /// Causes one fault for some time, and repairs it, unless it is one of the network. Returns what it was, if a majority
-    /// was healthy meanwhile.
+    /// Injects one random fault for a while and then repairs it, except that network faults stay.
+    /// Returns its description if a majority was healthy throughout.
     fn cause(&mut self, cluster: &mut Cluster) -> Option<String> {
         let Faults { network, disks, cut_off, random } = self;
         let count = cluster.members.len();
         let at = random.index(count);
         let other = (at + 1 + random.index(count - 1)) % count;
         let way = [Way::Frozen, Way::Lost, Way::Closed][random.index(3)];
-        let lasts = Duration::from_millis(100 + random.index(3000) as u64);
+        let duration = Duration::from_millis(100 + random.index(3000) as u64);
         let last = |what: String| {
-            println!("{what}, for {lasts:?}");
-            thread::sleep(lasts);
+            println!("{what}, for {duration:?}");
+            thread::sleep(duration);
             what
         };
-        let mut sick = BTreeSet::from([at]);
+        let mut faulty = BTreeSet::from([at]);
         let what = match random.index(10) {
             0 => {
                 network.separate(&[at], way);
@@ -383,9 +385,9 @@ impl Faults {
                 last(format!("from m{at} to m{other}: {way:?}"))
             }
             3 => {
-                network.separate(&[at], Way::Slow(lasts / 30));
+                network.separate(&[at], Way::Slow(duration / 30));
                 cut_off.insert(at);
-                last(format!("m{at} is {:?} away", lasts / 30))
+                last(format!("m{at} is delayed by {:?}", duration / 30))
             }
             4 => {
                 cluster.members[at].process.signal(libc::SIGSTOP);
@@ -394,7 +396,7 @@ impl Faults {
                 what
             }
             5 => {
-                println!("m{at} is killed, and starts again");
+                println!("m{at} is killed, and restarted");
                 cluster.members[at].process.kill();
                 start_killed(cluster, disks, at);
                 return None;
@@ -408,14 +410,14 @@ impl Faults {
                 what
             }
             _ => {
-                sick.insert(other);
-                sick.iter().for_each(|at| cluster.members[*at].process.kill());
+                faulty.insert(other);
+                faulty.iter().for_each(|at| cluster.members[*at].process.kill());
                 let what = last(format!("m{at} and m{other} are killed"));
-                sick.iter().for_each(|at| start_killed(cluster, disks, *at));
+                faulty.iter().for_each(|at| start_killed(cluster, disks, *at));
                 what
             }
         };
-        (sick.union(cut_off).count() <= (count - 1) / 2).then_some(what)
+        (faulty.union(cut_off).count() <= (count - 1) / 2).then_some(what)
     }
 
     fn heal(&mut self) {
@@ -424,16 +426,19 @@ impl Faults {
     }
 }
 
-/// Also prints the longest pauses of writes while a majority was healthy. They depend on the machine, so they are not checked.
+/// Also prints the longest write stalls while a majority was healthy. They depend on the machine,
+/// so they are not asserted.
 #[test]
-fn random_faults() {
-    let lasts = Duration::from_secs(common::count("CORED_FAULT_SECONDS", 5) as u64);
+fn random_faults_preserve_linearizability() {
+    let duration = Duration::from_secs(common::count("CORED_FAULT_SECONDS", 5) as u64);
     let (mut cluster, network) =
         Cluster::start_through_proxies(common::count("CORED_FAULT_MEMBERS", 3));
-    // The others use io_uring, if the machine allows it.
+    // The other members use io_uring, if the machine allows it.
     let can_fail = |at: usize| at.is_multiple_of(2);
     let count = cluster.members.len();
-    let disks = (0..count).map(|at| can_fail(at).then(|| with_a_disk(&mut cluster, at))).collect();
+    let disks = (0..count)
+        .map(|at| can_fail(at).then(|| restart_with_failing_disk(&mut cluster, at)))
+        .collect();
     let time = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970");
     let seed = common::count("CORED_FAULT_SEED", time.as_secs() as usize);
     println!("CORED_FAULT_SEED={seed}");
@@ -441,18 +446,18 @@ fn random_faults() {
     let mut faults = Faults { network, disks, cut_off: BTreeSet::new(), random };
     let (probe, mut pauses) = (Probe::start(cluster.ports()), Vec::new());
     let began = Instant::now();
-    while began.elapsed() < lasts {
+    while began.elapsed() < duration {
         // The history is checked once a minute.
-        let work = Workload::start(cluster.ports(), 3 * SOON);
+        let work = Workload::start(cluster.ports(), 3 * SHORT_TIMEOUT);
         let part = Instant::now();
-        while began.elapsed() < lasts && part.elapsed() < Duration::from_secs(60) {
+        while began.elapsed() < duration && part.elapsed() < Duration::from_secs(60) {
             probe.take_longest_pause();
             if let Some(what) = faults.cause(&mut cluster) {
                 let pause = probe.take_longest_pause();
                 println!("  the longest pause was {pause:.2?}");
                 pauses.push((pause, what));
             }
-            // In a third of the cases, the next fault comes on top of this one.
+            // A third of the time, the next fault overlaps this one.
             match faults.random.index(3) {
                 0 => {}
                 1 => faults.heal(),
@@ -471,9 +476,9 @@ fn random_faults() {
     pauses.iter().rev().take(5).for_each(|(pause, what)| println!("{pause:.2?}: {what}"));
 }
 
-/// The check finds what is wrong in a history.
+/// Tests the linearizability checker itself.
 #[test]
-fn wrong_histories_are_found() {
+fn the_checker_rejects_invalid_histories() {
     let change = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
     let history = History(BTreeMap::from([(2, change("k", "a")), (3, change("k", "b"))]));
     let operation = |began, ended, action, outcome| {

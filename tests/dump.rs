@@ -1,4 +1,4 @@
-//! `cored dump` prints what is in a data directory, also when a part of it is damaged.
+//! `cored dump` prints the contents of a data directory, even a partly corrupt one.
 
 mod common;
 
@@ -71,7 +71,7 @@ fn a_data_directory_is_printed_without_secrets() {
 }
 
 #[test]
-fn a_dump_says_where_it_can_not_go_on_and_prints_the_rest() {
+fn a_dump_reports_corruption_and_prints_the_rest() {
     if common::stand_in() {
         return;
     }
@@ -97,11 +97,11 @@ fn a_dump_says_where_it_can_not_go_on_and_prints_the_rest() {
     assert_has(&text, "its identity is damaged");
     assert_has(&text, r#"put "key-9""#);
     assert!(!text.contains(r#"put "key-10""#), "{text}");
-    assert_has(&text, "log 0: cannot go on here: log 0: 00000-000000000001.wal: damaged at byte ");
+    assert_has(&text, "log 0: cannot go on here: log 0: 00000-000000000001.wal: corrupt at byte ");
 }
 
 #[test]
-fn a_dump_makes_nothing_in_a_foreign_directory() {
+fn a_dump_creates_nothing_in_a_foreign_directory() {
     if common::stand_in() {
         return;
     }

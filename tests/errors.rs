@@ -1,6 +1,6 @@
-//! The code and text of every error that a member without authentication returns, by gRPC and JSON.
-//! (The quota is tested in `maintenance.rs`.) Clients recognise errors by their text, so every
-//! letter matters.
+//! The code and message of every error that a member without authentication returns, over gRPC and
+//! JSON. The quota is tested in `maintenance.rs`. Clients match errors by their message, so it must
+//! be exact.
 
 mod common;
 
@@ -205,7 +205,7 @@ fn of_range() -> Vec<Row> {
     ]
 }
 
-fn of_writes() -> Vec<Row> {
+fn write_errors() -> Vec<Row> {
     let row = |name, change: fn(&mut pb::PutRequest), code, text| -> Row {
         (name, PUT, put(change).encode_to_vec(), code, text)
     };
@@ -269,7 +269,7 @@ fn of_writes() -> Vec<Row> {
     ]
 }
 
-fn of_txn() -> Vec<Row> {
+fn txn_errors() -> Vec<Row> {
     let compare = |key: &'static str| pb::Compare { key: key.into(), ..Default::default() };
     vec![
         ("compare: no key", TXN, comparing(vec![compare("")]), INVALID, EMPTY_KEY),
@@ -278,7 +278,7 @@ fn of_txn() -> Vec<Row> {
         ("delete: no key", TXN, then(vec![delete_op("", "")]), INVALID, EMPTY_KEY),
         ("range: bad sort", TXN, then(vec![range_op(|r| r.sort_target = 9)]), INVALID, BAD_SORT),
         (
-            "an operation that is none",
+            "an empty operation",
             TXN,
             then(vec![pb::RequestOp { request: None }]),
             INVALID,
@@ -394,7 +394,7 @@ fn of_txn() -> Vec<Row> {
     ]
 }
 
-fn of_the_rest() -> Vec<Row> {
+fn other_errors() -> Vec<Row> {
     let revoke = |id| pb::LeaseRevokeRequest { id }.encode_to_vec();
     let hash = |revision| pb::HashKvRequest { revision }.encode_to_vec();
     let name = bytes::Bytes::from("e");
@@ -437,11 +437,11 @@ fn of_the_rest() -> Vec<Row> {
 }
 
 #[test]
-fn every_refusal_has_its_code_and_text() {
+fn every_error_has_the_code_and_message_of_etcd() {
     let server = prepared();
     let mut wrong = Vec::new();
     for (name, path, message, code, text) in
-        [of_range(), of_writes(), of_txn(), of_the_rest()].concat()
+        [of_range(), write_errors(), txn_errors(), other_errors()].concat()
     {
         let reply = grpc::call(server.place.client, &Request::new(path, &message));
         if (reply.code, reply.text.as_str()) != (code, text) {
@@ -451,7 +451,7 @@ fn every_refusal_has_its_code_and_text() {
             ));
         }
         if reply.http_status != 200 || !reply.messages.is_empty() {
-            wrong.push(format!("{path}: {name}: a refusal looks different: {reply:?}"));
+            wrong.push(format!("{path}: {name}: malformed error response: {reply:?}"));
         }
     }
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
@@ -461,7 +461,7 @@ fn every_refusal_has_its_code_and_text() {
 }
 
 #[test]
-fn json_carries_the_same_refusals() {
+fn the_json_gateway_returns_the_same_errors() {
     let server = prepared();
     let key = b64("a");
     let mut wrong = Vec::new();
@@ -524,9 +524,9 @@ fn json_carries_the_same_refusals() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
-/// etcd 3.7.3 panics at this transaction, and again at every restart.
+/// etcd 3.7.3 panics on this transaction, and again on every restart.
 #[test]
-fn a_put_of_a_key_that_its_transaction_deletes_is_refused() {
+fn a_put_of_a_key_that_its_transaction_deletes_is_rejected() {
     if common::stand_in() {
         return;
     }
@@ -547,9 +547,9 @@ fn a_put_of_a_key_that_its_transaction_deletes_is_refused() {
     assert_eq!(server.put("b", "2"), 3);
 }
 
-/// Requests that alarms refuse, and the order of the checks.
+/// Covers which requests each alarm rejects, and the order of the checks.
 #[test]
-fn alarms_refuse_requests_by_grpc_and_json() {
+fn alarms_reject_requests_over_grpc_and_json() {
     let server = prepared();
     let alarm = |action: &str, kind: &str| {
         let request = json!({"action": action, "alarm": kind, "memberID": "5"});
@@ -581,7 +581,7 @@ fn alarms_refuse_requests_by_grpc_and_json() {
         assert_eq!(server.call("/v3/kv/put", &body), refused, "{kind}");
         let empty = call(PUT, put(|r| r.key = "".into()).encode_to_vec());
         assert_eq!(empty, (INVALID, EMPTY_KEY.to_owned()), "{kind}");
-        let grows_not = [
+        let deletions = [
             (
                 DELETE,
                 pb::DeleteRangeRequest { key: "z".into(), ..Default::default() }.encode_to_vec(),
@@ -589,7 +589,7 @@ fn alarms_refuse_requests_by_grpc_and_json() {
             (TXN, then(vec![delete_op("z", "")])),
         ];
         let refused = if kind == "CORRUPT" { (code, text.to_owned()) } else { (0, String::new()) };
-        for (path, message) in grows_not {
+        for (path, message) in deletions {
             assert_eq!(call(path, message), refused, "{kind} {path}");
         }
         assert_eq!(call(RANGE, range(|_| ())).0, 0, "{kind}");

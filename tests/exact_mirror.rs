@@ -1,5 +1,6 @@
-//! `coredctl make-mirror --exact` keeps a copy at the same revisions, and the copy takes over. With `--ignored` the copy is
-//! an etcd: `CORED_TEST_ETCD=/path/to/etcd`, or the one that `tests/clients/run` has built, with `etcdutl` beside it.
+//! `coredctl make-mirror --exact` maintains a copy with identical revisions, and the copy can take
+//! over. With `--ignored`, the copy is an etcd (`CORED_TEST_ETCD=/path/to/etcd`, or the one built
+//! by `tests/clients/run`), with `etcdutl` in the same directory.
 
 mod common;
 
@@ -25,7 +26,7 @@ fn run(command: &mut Command) -> String {
 
 fn call<A: Message + Default>(server: &Server, path: &str, request: &impl Message) -> A {
     let path = format!("/etcdserverpb.{path}");
-    grpc::unary(server.place.client, &path, request).expect("an answer")
+    grpc::unary(server.place.client, &path, request).expect("a response")
 }
 
 fn hash(server: &Server) -> (i64, u32) {
@@ -54,7 +55,7 @@ fn leases(server: &Server) -> Vec<i64> {
     leases
 }
 
-/// `restore` makes the data directory of a copy from a backup.
+/// `restore` creates the copy's data directory from a backup.
 fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
     let source = Server::start();
     let endpoint = format!("--endpoints=127.0.0.1:{}", source.place.client);
@@ -67,14 +68,15 @@ fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
     run(coredctl().args(["snapshot", "save", &endpoint]).arg(&backup));
     restore(&backup, &copy);
 
-    // The mirror waits for the copy, because leases end there from its start on.
+    // Start the mirror first, because leases begin to expire on the copy as soon as it starts.
     let to = format!("127.0.0.1:{}", copy.client);
     let mirror = ["make-mirror", "--exact", &endpoint, &to];
     let mut mirroring = Process::spawn(coredctl().args(mirror));
     let copy = Server::start_in(copy, |_| ());
     assert!(mirroring.output.wait_for("the same at revision", 0), "{}", mirroring.output.text());
 
-    // More deletions than a transaction may have, once by a range and once by the end of a lease.
+    // More deletions than fit in a transaction, once through a lease revocation and once through a
+    // range.
     grant(&source, 3, 1000);
     for number in 0..300 {
         put(&source, &format!("range/{number:03}"), 0);
@@ -86,7 +88,7 @@ fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
         pb::DeleteRangeRequest { key: "r".into(), range_end: "s".into(), ..<_>::default() };
     let deleted: pb::DeleteRangeResponse = call(&source, "KV/DeleteRange", &delete);
     assert_eq!(deleted.deleted, 300);
-    // The same by two ranges in one transaction, with a key that stays between them.
+    // Likewise with two ranges in one transaction, with a surviving key between them.
     (0..300).for_each(|number| put(&source, &format!("txn/{number:03}"), 0));
     let delete = |key: &'static str, end: &'static str| {
         let (key, range_end) = (key.into(), end.into());
@@ -108,7 +110,7 @@ fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
     assert!(text.contains("The other cluster has everything"), "{text}");
     assert_eq!(hash(&copy), hash(&source));
     assert_eq!(leases(&copy), leases(&source));
-    let refused = source.http().put("a", "1").expect("an answer").expect_err("refused");
+    let refused = source.http().put("a", "1").expect("a response").expect_err("refused");
     assert_eq!(refused["message"], "etcdserver: corrupt cluster");
     let (revision, _) = hash(&copy);
     assert_eq!(copy.put("a", "1"), revision + 1);

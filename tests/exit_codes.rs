@@ -1,5 +1,5 @@
-//! The exit codes, by which a supervisor can tell a wrong flag from a broken disk, and some
-//! metrics. The codes are listed in `docs/operations.md`.
+//! Exit codes, which let a supervisor distinguish a bad flag from a broken disk, and a few metrics.
+//! The codes are listed in `docs/operations.md`.
 
 mod common;
 
@@ -20,74 +20,78 @@ fn ends(command: &mut Command) -> (Option<i32>, String) {
     (status.code(), text)
 }
 
-/// Runs a command, which must end with this code and print `part`.
-fn assert_ends(command: &mut Command, code: i32, part: &str) {
+/// Runs a command and asserts that it exits with `code` and prints `part`.
+fn assert_exits(command: &mut Command, code: i32, part: &str) {
     let (found, text) = ends(command);
     assert_eq!(found, Some(code), "{text}");
     assert!(text.contains(part), "no {part:?} in:\n{text}");
 }
 
 #[test]
-fn wrong_flags_are_1_and_2() {
+fn invalid_flags_exit_with_1_or_2() {
     if common::stand_in() {
         return;
     }
     let place = Place::new();
-    assert_ends(place.command().arg("--nope"), 2, "flag provided but not defined: -nope\nUsage:\n");
-    assert_ends(place.command().arg("--name"), 2, "flag needs an argument: -name\n");
-    assert_ends(place.command().arg("more"), 1, "\\\"more\\\" is not a valid flag");
-    assert_ends(
+    assert_exits(
+        place.command().arg("--nope"),
+        2,
+        "flag provided but not defined: -nope\nUsage:\n",
+    );
+    assert_exits(place.command().arg("--name"), 2, "flag needs an argument: -name\n");
+    assert_exits(place.command().arg("more"), 1, "\\\"more\\\" is not a valid flag");
+    assert_exits(
         place.command().arg("--discovery=x"),
         2,
         "flag provided but not defined: -discovery\n",
     );
-    assert!(!place.data().exists(), "nothing was made");
+    assert!(!place.data().exists(), "no data directory may be created");
     let mut verify = Command::new(common::binary());
-    assert_ends(verify.args(["verify", "--help"]), 0, "cored verify DIR");
+    assert_exits(verify.args(["verify", "--help"]), 0, "cored verify DIR");
 }
 
 #[test]
-fn missing_system_resources_are_10_and_11() {
+fn missing_system_resources_exit_with_10_or_11() {
     if common::stand_in() {
         return;
     }
     let place = Place::new();
     let mut files = place.command();
     refuse::lower_limit(&mut files, libc::RLIMIT_NOFILE, 40);
-    assert_ends(&mut files, 11, "RLIMIT_NOFILE");
+    assert_exits(&mut files, 11, "RLIMIT_NOFILE");
 
     let mut uring = place.command();
     refuse::uring(uring.args(["--io", "uring"]));
     let refused = "io_uring is not available: Operation not permitted";
-    assert_ends(&mut uring, 10, refused);
+    assert_exits(&mut uring, 10, refused);
     let mut memory = place.command();
     refuse::lower_limit(memory.args(["--io", "uring"]), libc::RLIMIT_MEMLOCK, 64 << 10);
     let (code, text) = ends(&mut memory);
     // The machine on which the tests run may not allow io_uring at all.
-    let told = code == Some(11) && text.contains("RLIMIT_MEMLOCK") || text.contains(refused);
-    assert!(told, "{code:?}: {text}");
+    let is_reported = code == Some(11) && text.contains("RLIMIT_MEMLOCK") || text.contains(refused);
+    assert!(is_reported, "{code:?}: {text}");
 }
 
 #[test]
-fn resources_of_another_process_are_12_and_13() {
+fn resources_held_by_another_process_exit_with_12_or_13() {
     if common::stand_in() {
         return;
     }
     let place = Place::new();
     let taken = TcpListener::bind(("127.0.0.1", place.client)).expect("a free port");
-    assert_ends(&mut place.command(), 12, "cannot listen on http://127.0.0.1:");
+    assert_exits(&mut place.command(), 12, "cannot listen on http://127.0.0.1:");
     let holder = format!("process {} (", std::process::id());
-    assert_ends(&mut place.command(), 12, &holder);
+    assert_exits(&mut place.command(), 12, &holder);
     drop(taken);
     let server = Server::start();
     let first = format!("locked by another process (process {})", server.process.child.id());
     let elsewhere = Place::new();
     let mut second = common::command(&server.place.data(), elsewhere.client, elsewhere.peer);
-    assert_ends(&mut second, 13, &first);
+    assert_exits(&mut second, 13, &first);
 }
 
 #[test]
-fn directories_that_can_not_be_used_are_14_and_15() {
+fn unusable_directories_exit_with_14_or_15() {
     if common::stand_in() {
         return;
     }
@@ -95,14 +99,14 @@ fn directories_that_can_not_be_used_are_14_and_15() {
     let file = place.directory.path().join("file");
     fs::write(&file, "").expect("written");
     let mut below = common::command(&file.join("below"), place.client, place.peer);
-    assert_ends(&mut below, 14, "file/below");
-    fs::create_dir_all(place.member().join("snap")).expect("made");
+    assert_exits(&mut below, 14, "file/below");
+    fs::create_dir_all(place.member().join("snap")).expect("created");
     fs::write(place.member().join("snap/db"), "of etcd").expect("written");
-    assert_ends(&mut place.command(), 15, "data of etcd");
+    assert_exits(&mut place.command(), 15, "data of etcd");
 }
 
 #[test]
-fn a_directory_that_does_not_fit_is_16_to_19() {
+fn incompatible_or_corrupt_directories_exit_with_16_to_19() {
     if common::stand_in() {
         return;
     }
@@ -110,26 +114,26 @@ fn a_directory_that_does_not_fit_is_16_to_19() {
         command.args(["--lanes", "2"]);
     });
     server.put("k", "v");
-    // The first checkpoint changes the identity file, which must still say that there are logs.
+    // The first checkpoint rewrites the identity file, which must still record that logs exist.
     let defragment = server.http().request("POST", "/v3/maintenance/defragment", b"{}");
-    assert_eq!(defragment.expect("an answer").status, 200);
+    assert_eq!(defragment.expect("a response").status, 200);
     assert!(server.stop().0.success());
     let place = &server.place;
-    assert_ends(place.command().args(["--lanes", "3"]), 17, "--lanes 3 differs from the 2 lanes");
+    assert_exits(place.command().args(["--lanes", "3"]), 17, "--lanes 3 differs from the 2 lanes");
     let elsewhere = place.directory.path().join("elsewhere");
-    assert_ends(place.command().arg("--wal-dir").arg(&elsewhere), 18, "lacks log 0");
+    assert_exits(place.command().arg("--wal-dir").arg(&elsewhere), 18, "lacks log 0");
 
     let identity = place.member().join("identity");
     let ours = fs::read(&identity).expect("readable");
     fs::write(&identity, "cored: member\nformat: 9\n").expect("written");
-    assert_ends(&mut place.command(), 16, "has format 9");
+    assert_exits(&mut place.command(), 16, "has format 9");
     fs::write(&identity, &ours).expect("written");
 
     damage(&place.member().join("wal"));
-    assert_ends(&mut place.command(), 19, "damaged at byte");
+    assert_exits(&mut place.command(), 19, "corrupt at byte");
 }
 
-/// Overwrites the first records of every segment, which were acknowledged before.
+/// Overwrites the first, already acknowledged, records of every segment.
 fn damage(wal: &Path) {
     for segment in fs::read_dir(wal).expect("readable") {
         let segment = segment.expect("readable").path();
@@ -141,8 +145,8 @@ fn damage(wal: &Path) {
     }
 }
 
-/// A stopped server whose keys are all in a checkpoint. They have 20 kB each, so there are several
-/// blocks.
+/// A stopped server whose keys are all in a checkpoint. The values are 20 kB each, so there are
+/// several blocks.
 fn with_a_checkpoint() -> Server {
     let mut server = Server::start();
     let value = "v".repeat(20_000);
@@ -170,21 +174,21 @@ fn flip(server: &Server, extension: &str, byte: usize) -> String {
 }
 
 #[test]
-fn a_flipped_bit_in_the_manifest_of_a_checkpoint_is_19() {
+fn a_corrupt_checkpoint_manifest_exits_with_19() {
     if common::stand_in() {
         return;
     }
     let mut server = with_a_checkpoint();
     let name = flip(&server, "manifest", 70);
-    assert_ends(&mut server.place.command(), 19, &name);
-    assert_ends(&mut server.place.command(), 19, "its checksum is wrong");
+    assert_exits(&mut server.place.command(), 19, &name);
+    assert_exits(&mut server.place.command(), 19, "its checksum is wrong");
     flip(&server, "manifest", 70);
     server.start_again();
     assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
 }
 
 #[test]
-fn a_flipped_bit_in_a_block_fails_its_keys_and_ends_all_writing() {
+fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
     if common::stand_in() {
         return;
     }
@@ -192,7 +196,7 @@ fn a_flipped_bit_in_a_block_fails_its_keys_and_ends_all_writing() {
     let mut server = with_a_checkpoint();
     flip(&server, "blocks", 1_000);
     server.start_again();
-    // The damage has not been detected yet, and keys in other blocks can be read.
+    // The corruption has not been detected yet, and keys in other blocks are readable.
     assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
     let get = |key: &str| server.call("/v3/kv/range", &json!({"key": b64(key)}));
     assert_eq!(get("key00"), (500, corrupt.clone()));
@@ -217,16 +221,16 @@ fn a_flipped_bit_in_a_block_fails_its_keys_and_ends_all_writing() {
     assert_eq!(get("key00"), (500, corrupt.clone()));
     assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
     assert_eq!(server.get("new"), None);
-    let health = server.http().request("GET", "/health", b"").expect("an answer").text();
+    let health = server.http().request("GET", "/health", b"").expect("a response").text();
     assert!(health.contains("ALARM CORRUPT"), "{health}");
-    // A restart does not change that.
+    // The alarm survives a restart.
     server.crash();
     assert_eq!(put(&server, "new"), (500, corrupt));
     assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
 }
 
 #[test]
-fn a_page_of_the_image_that_can_not_be_read_is_20() {
+fn an_unreadable_checkpoint_page_exits_with_20() {
     if common::stand_in() {
         return;
     }
@@ -238,8 +242,8 @@ fn a_page_of_the_image_that_can_not_be_read_is_20() {
     let blocks = blocks.expect("a file of blocks");
     let file = fs::OpenOptions::new().write(true).open(&blocks).expect("writable");
     file.set_len(0).expect("cut");
-    let asked = server.http().call("/v3/kv/range", &json!({"key": b64("key00")}));
-    assert!(asked.is_err(), "{asked:?}");
+    let result = server.http().call("/v3/kv/range", &json!({"key": b64("key00")}));
+    assert!(result.is_err(), "{result:?}");
     let (status, text) = server.process.end();
     assert_eq!(status.code(), Some(20), "{text}");
     let part = format!("cored: {}: the disk cannot read the page at byte ", blocks.display());
@@ -253,7 +257,7 @@ fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
     }
     let metrics = |server: &Server| {
         server.put("k", "v");
-        server.http().request("GET", "/metrics", b"").expect("an answer").text()
+        server.http().request("GET", "/metrics", b"").expect("a response").text()
     };
     let put = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
     let basic = metrics(&Server::start());
@@ -266,15 +270,16 @@ fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
     assert!(extensive.contains(&count), "{extensive}");
 }
 
-/// A log that is idle after a write adds one more, which begins and ends while nothing else happens.
+/// An idle log writes a seal, which starts and completes while the server is otherwise idle. It
+/// must be timed too.
 #[test]
-fn every_write_to_the_log_takes_time() {
+fn every_wal_write_has_a_nonzero_duration_metric() {
     if common::stand_in() {
         return;
     }
     let server = Server::start();
     let value = |name: &str| -> f64 {
-        let page = server.http().request("GET", "/metrics", b"").expect("an answer").text();
+        let page = server.http().request("GET", "/metrics", b"").expect("a response").text();
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.expect("the metric").parse().expect("a number")
     };
@@ -282,7 +287,7 @@ fn every_write_to_the_log_takes_time() {
     server.put("k", "v");
     let deadline = Instant::now() + Duration::from_secs(60);
     while value("cored_wal_commit_duration_seconds_count") < before + 2.0 {
-        assert!(Instant::now() < deadline, "the log writes nothing when it is idle");
+        assert!(Instant::now() < deadline, "the idle log wrote no seal");
     }
     assert_eq!(value("cored_wal_commit_duration_seconds_bucket{le=\"1e-06\"}"), 0.0);
 }

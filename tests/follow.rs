@@ -1,5 +1,6 @@
-//! A cluster takes over from a running etcd or cored, while clients write, watch, keep leases alive and hold locks. Most
-//! tests need an etcd: `CORED_TEST_ETCD=/path/to/etcd`, or the one that `tests/clients/run` has built.
+//! A standby cluster takes over from a running etcd or cored while clients write, watch, renew
+//! leases and hold locks. The ignored tests need an etcd: `CORED_TEST_ETCD=/path/to/etcd`, or the
+//! one built by `tests/clients/run`.
 //!
 //! ```sh
 //! cargo test --test follow -- --ignored --nocapture
@@ -25,25 +26,25 @@ use common::http::{b64, number, text};
 use common::writers::Writers;
 use common::{Http, Place, Server};
 
-/// The longest time without a successful write.
+/// The longest acceptable gap between successful writes.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 fn etcd() -> Server {
     Server::start_in(Place { binary: common::etcd(), ..Place::new() }, |_| ())
 }
 
-/// Starts a cluster that follows the source, with more flags.
+/// Starts a standby cluster that replicates from `source`, with extra flags.
 fn followers(source: &Server, count: usize, flags: &[&str]) -> Cluster {
     let follow = format!("--follow=http://127.0.0.1:{}", source.place.client);
     let flags = [&[&*follow, "--cores=2", "--election-timeout=5000"], flags].concat();
     Cluster::start_many(count, |_| flags.iter().map(ToString::to_string).collect())
 }
 
-/// Sends a command to the member that leads.
+/// Sends an HTTP command to the leader.
 fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
     let mut report = json!({});
     wait_until("a member leads and follows", || {
-        let ask = |port| Http::connect(port).request(verb, path, b"").expect("an answer").json();
+        let ask = |port| Http::connect(port).request(verb, path, b"").expect("a response").json();
         let reports = cluster.ports().into_iter().map(ask);
         report = reports.into_iter().find(|it| it["leads"] == true).unwrap_or_default();
         report.is_object()
@@ -53,13 +54,14 @@ fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
 
 fn hash(port: u16, revision: i64) -> (u32, i64) {
     let request = pb::HashKvRequest { revision };
-    // etcd 3.4 has no JSON for it.
+    // Use gRPC, because etcd 3.4's gateway lacks HashKV.
     let answer = unary(port, "/etcdserverpb.Maintenance/HashKV", &request);
     let pb::HashKvResponse { hash, compact_revision, .. } = answer.expect("a hash");
     (hash, compact_revision)
 }
 
-/// Watches the writers' keys, and continues after each interruption. Returns the revisions of all events in their order.
+/// Watches the writers' keys, resuming after each interruption. Returns the revisions of all
+/// events, in order.
 fn watch(port: u16, from: i64, stops: &Arc<AtomicBool>) -> JoinHandle<Vec<i64>> {
     let stops = Arc::clone(stops);
     thread::spawn(move || {
@@ -94,7 +96,7 @@ fn keep_alive(port: u16, id: i64, stops: &Arc<AtomicBool>) -> JoinHandle<()> {
     let stops = Arc::clone(stops);
     thread::spawn(move || {
         while !stops.load(SeqCst) {
-            // The stream may end while the cluster takes over. Then it is asked again.
+            // The stream may close during the takeover, in which case this retries.
             let (_, answer) = call("/v3/lease/keepalive", json!({ "ID": id.to_string() }));
             if answer["error"].is_null() {
                 assert_eq!(answer["result"]["TTL"], "10", "{answer}");
@@ -113,7 +115,7 @@ fn takes_over(source: &Server, count: usize) {
     assert_eq!(source.call("/v3/kv/compaction", &compaction).0, 200);
     let cluster = followers(source, count, &[]);
     let ports = cluster.ports();
-    // The clients have moved already, but the source answers them.
+    // Clients already use the standby, which proxies their requests to the source.
     let stops = Arc::new(AtomicBool::new(false));
     let first = source.put("w/second", "x");
     let watched = watch(ports[count - 1], first, &stops);
@@ -122,7 +124,7 @@ fn takes_over(source: &Server, count: usize) {
         let grant = json!({ "TTL": "60", "ID": lease.to_string() });
         assert_eq!(cluster.call(0, "/v3/lease/grant", &grant).0, 200);
         let (port, body) = (ports[0], json!({ "name": b64("lock"), "lease": lease.to_string() }));
-        thread::spawn(move || Http::connect(port).call("/v3/lock/lock", &body).expect("an answer"))
+        thread::spawn(move || Http::connect(port).call("/v3/lock/lock", &body).expect("a response"))
     };
     let (status, held) = lock(81).join().expect("the lock is free");
     assert_eq!(status, 200, "{held}");
@@ -140,22 +142,22 @@ fn takes_over(source: &Server, count: usize) {
     let (pause, failed) = writers.measured();
     println!("longest time without a write: {pause:?}; failed writes: {failed}");
     assert!(pause <= PAUSE_MAX && failed == 0);
-    // The source answers reads, and refuses writes.
+    // The source still serves reads, but rejects writes.
     assert_eq!(hash(source.place.client, last), hash(ports[0], last));
-    assert!(source.http().put("late", "x").expect("an answer").is_err());
-    // The waiting client gets the lock only now.
+    assert!(source.http().put("late", "x").expect("a response").is_err());
+    // The waiting client gets the lock only after the unlock.
     assert!(!waits.is_finished());
     let unlock = json!({ "key": held["key"] });
     assert_eq!(cluster.call(0, "/v3/lock/unlock", &unlock).0, 200);
     let (status, answer) = waits.join().expect("the lock is free again");
     assert_eq!(status, 200, "{answer}");
-    assert_eq!(Http::connect(ports[0]).get("leased").expect("an answer").as_deref(), Some("x"));
+    assert_eq!(Http::connect(ports[0]).get("leased").expect("a response").as_deref(), Some("x"));
     writers.end(&cluster, &(0..count).collect::<Vec<_>>());
     stops.store(true, SeqCst);
-    let end = Http::connect(ports[0]).put("w/end", "x").expect("an answer").expect("a revision");
-    let seen = watched.join().expect("the watcher ends");
+    let end = Http::connect(ports[0]).put("w/end", "x").expect("a response").expect("a revision");
+    let seen = watched.join().expect("the watcher panicked");
     kept.join().expect("the lease was alive");
-    assert!(seen.is_sorted_by(|a, b| a < b), "an event twice");
+    assert!(seen.is_sorted_by(|a, b| a < b), "duplicate event");
     let range =
         json!({ "key": b64("w/"), "range_end": b64("w0"), "min_mod_revision": first.to_string() });
     let (_, answer) = cluster.call(0, "/v3/kv/range", &range);
@@ -184,7 +186,7 @@ fn three_members_take_over_from_a_running_etcd() {
 }
 
 #[test]
-fn a_pause_while_the_source_compacts_does_not_end_the_following() {
+fn replication_survives_a_pause_while_the_source_compacts() {
     let source = Server::start();
     let cluster = followers(&source, 1, &[]);
     let is_here = |revision: i64| command(&cluster, "GET", "/debug/follow")["revision"] == revision;
@@ -195,13 +197,13 @@ fn a_pause_while_the_source_compacts_does_not_end_the_following() {
     let last = (0..5).map(|n| source.put("a", &n.to_string())).max().expect("five revisions");
     let compaction = json!({ "revision": last.to_string() });
     assert_eq!(source.call("/v3/kv/compaction", &compaction).0, 200);
-    // Longer than between two looks at the last compaction of the source.
+    // Longer than the interval at which the standby polls the source's compaction revision.
     thread::sleep(Duration::from_secs(1));
     process.signal(libc::SIGCONT);
     wait_until("the last revision is here", || is_here(last));
 }
 
-/// Sends a message with a token. Returns the code and the text of the error.
+/// Makes a call with a token. Returns the status code and message.
 fn call_as(port: u16, token: &str, path: &str, message: &impl Message) -> (i32, String) {
     let message = message.encode_to_vec();
     let mut request = Request::new(path, &message);
@@ -210,7 +212,7 @@ fn call_as(port: u16, token: &str, path: &str, message: &impl Message) -> (i32, 
     (code, text)
 }
 
-/// Runs coredctl as the user root. Returns what it prints; `None` if it fails.
+/// Runs coredctl as root. Returns its output, or `None` if it fails.
 fn try_coredctl(port: u16, arguments: &[&str]) -> Option<String> {
     let output = Command::new(env!("CARGO_BIN_EXE_coredctl"))
         .args(["--endpoints", &format!("127.0.0.1:{port}"), "--user=root:pw"])
@@ -224,7 +226,7 @@ fn coredctl(port: u16, arguments: &[&str]) -> String {
     try_coredctl(port, arguments).unwrap_or_else(|| panic!("{arguments:?} failed"))
 }
 
-/// Users and roles are in effect after taking over, also those that were changed after the copy.
+/// Users and roles carry over in a takeover, including those changed after the initial copy.
 fn takes_over_users(source: &Server, enables_later: bool) {
     let there = |arguments: &str| {
         coredctl(source.place.client, &arguments.split(' ').collect::<Vec<_>>());
@@ -251,7 +253,7 @@ fn takes_over_users(source: &Server, enables_later: bool) {
         for (name, code) in [("root", 0), ("ann", 7)] {
             let login = pb::AuthenticateRequest { name: name.into(), password: "pw".into() };
             let answer = unary(port, "/etcdserverpb.Auth/Authenticate", &login);
-            let pb::AuthenticateResponse { token, .. } = answer.expect("a login");
+            let pb::AuthenticateResponse { token, .. } = answer.expect("authenticated");
             let members = pb::MemberListRequest::default();
             let listed = call_as(port, &token, "/etcdserverpb.Cluster/MemberList", &members);
             assert_eq!(listed.0, 0, "{listed:?}");
@@ -262,9 +264,9 @@ fn takes_over_users(source: &Server, enables_later: bool) {
     };
     check();
     // Without a token, nobody may take over.
-    let refused = Http::connect(port).request("POST", "/debug/take-over", b"").expect("an answer");
+    let refused = Http::connect(port).request("POST", "/debug/take-over", b"").expect("a response");
     assert_eq!(refused.status, 400, "{}", refused.text());
-    // The source has ended the watch when authentication was enabled.
+    // The source cancelled the watch when authentication was enabled.
     wait_until("it follows again", || {
         try_coredctl(port, &["follow", "take-over", "--dry-run"]).is_some()
     });
@@ -281,7 +283,8 @@ fn users_of_an_etcd_are_taken_over() {
     takes_over_users(&etcd(), true);
 }
 
-/// The source identifies users by the common names of their certificates, and the member follows it with that of root.
+/// The source identifies users by certificate common name, and the standby replicates with root's
+/// certificate.
 fn does_not_lend_its_certificate(place: Place, enables_later: bool) {
     let authority = Authority::new(place.directory.path(), "authority");
     let [own, root, ann] = ["server", "root", "ann"].map(|name| authority.issue(name));
@@ -376,7 +379,7 @@ fn a_call_proxied_to_an_etcd_does_not_run_as_the_user_of_the_follow_certificate(
 }
 
 #[test]
-fn a_standby_answers_reads_and_serves_when_the_source_is_lost() {
+fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
     let mut source = Server::start();
     source.put("w/a", "1");
     let mut standby = followers(&source, 3, &["--follow-reads=local"]);
@@ -384,7 +387,7 @@ fn a_standby_answers_reads_and_serves_when_the_source_is_lost() {
     let second = source.put("w/a", "2");
     standby.start_again(0);
     standby.wait_ready(0);
-    // An answer that needs memory of its own.
+    // A response large enough to need its own memory reservation.
     let long = "x".repeat(1 << 20);
     for n in 0..3 {
         source.put(&format!("long/{n}"), &long);
@@ -412,7 +415,7 @@ fn a_standby_answers_reads_and_serves_when_the_source_is_lost() {
     for at in 0..3 {
         wait_until("the member has the last value", || read(at, true).as_deref() == Some("3"));
     }
-    assert_eq!(read(0, false), None, "only the source knows whether it is the newest one");
+    assert_eq!(read(0, false), None, "only the source knows whether it is the latest value");
     wait_until("the leader notices it", || state()["refusals"] != json!([]));
     let report = command(&standby, "POST", "/debug/take-over?without-source");
     assert_eq!((&report["revision"], &report["follows"]), (&json!(newest), &json!(false)));
@@ -420,14 +423,15 @@ fn a_standby_answers_reads_and_serves_when_the_source_is_lost() {
         wait_until("the member serves", || read(at, false).as_deref() == Some("3"));
     }
     stops.store(true, SeqCst);
-    let end = Http::connect(standby.ports()[1]).put("w/end", "x").expect("an answer");
+    let end = Http::connect(standby.ports()[1]).put("w/end", "x").expect("a response");
     assert_eq!(end, Ok(newest + 1));
-    assert_eq!(watched.join().expect("the watcher ends"), [second, newest, newest + 1]);
+    assert_eq!(watched.join().expect("the watcher panicked"), [second, newest, newest + 1]);
 }
 
-/// The values exceed the segments of the log, the memory of a core for responses, and the followers' own limit on requests.
+/// The values exceed the WAL segment size, a core's response memory, and the standby's own request
+/// size limit.
 #[test]
-fn values_above_the_default_limit_are_followed_and_survive_a_restart() {
+fn values_above_the_default_limit_are_replicated_and_survive_a_restart() {
     const BYTES: usize = 33 << 20;
     let source = Server::start_with(|command| _ = command.arg("--max-request-bytes=2147483648"));
     let put = |port, byte: u8| {

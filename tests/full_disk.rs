@@ -1,7 +1,8 @@
-//! A full disk: a small file system that clients or other programs fill. No acknowledged write is
-//! lost, new data is refused while it has no space, deletions still work, and writes go on when there
-//! is space again. In a cluster, the others go on without the member.
-//! Needs root, for `mount`, and a disk without other load: the clients' timeouts limit how long a
+//! A small file system is filled by clients or by another process. No acknowledged write is lost,
+//! new data is rejected while there is no space, deletions still work, and writes resume once space
+//! is freed. In a cluster, the other members carry on.
+//!
+//! Needs root for `mount`, and an otherwise idle disk, because client timeouts limit how long a
 //! checkpoint may take.
 
 mod common;
@@ -25,16 +26,17 @@ const DISK_BYTES: u64 = 768 << 20;
 const WRITERS: usize = 4;
 const VALUE_BYTES: usize = 64 << 10;
 
-/// The server looks for space every five seconds. If it refuses writes for longer, the disk stays full.
+/// The server checks for space every five seconds. If it rejects writes for longer than this, the
+/// disk is really full.
 const STAYS_FULL: Duration = Duration::from_secs(8);
 
-/// The longest time until a member ends whose reserve is used up: its log waits 30 s for space.
-const ENDS_WITHIN: Duration = Duration::from_secs(120);
+/// The deadline for a member to exit after using up its reserve. Its log waits 30 s for space.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Acknowledged keys with their revisions.
 type Known = Mutex<BTreeMap<String, i64>>;
 
-/// A small file system. It is unmounted when this is dropped.
+/// A small file system, unmounted on drop.
 struct Disk {
     at: PathBuf,
     _image: tempfile::TempDir,
@@ -44,17 +46,17 @@ impl Disk {
     fn new() -> Disk {
         let directory = common::directory();
         let (image, at) = (directory.path().join("image"), directory.path().join("disk"));
-        fs::File::create(&image).expect("made").set_len(DISK_BYTES).expect("its size");
-        fs::create_dir(&at).expect("made");
+        fs::File::create(&image).expect("created").set_len(DISK_BYTES).expect("its size");
+        fs::create_dir(&at).expect("created");
         run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image));
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
         Disk { at, _image: directory }
     }
 
-    /// Another program fills the disk to the last block.
+    /// Fills the disk to the last block, as another process might.
     fn fill(&self) {
         let mut options = fs::OpenOptions::new();
-        let mut file = options.append(true).create(true).open(self.other_file()).expect("made");
+        let mut file = options.append(true).create(true).open(self.other_file()).expect("created");
         for piece in [1 << 20, 4096] {
             while file.write_all(&vec![7; piece]).and_then(|()| file.sync_all()).is_ok() {}
         }
@@ -73,8 +75,8 @@ impl Drop for Disk {
 
 fn run(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {said}; it needs root and loop devices");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}; it needs root and loop devices");
 }
 
 fn flags(command: &mut Command) {
@@ -92,7 +94,8 @@ fn value(key: &str) -> String {
     value
 }
 
-/// Writes new keys until the server refuses them for good. Adds the acknowledged keys to `known`.
+/// Writes new keys until the server persistently rejects them. Adds the acknowledged keys to
+/// `known`.
 fn put_until_full(server: &Server, round: &str, known: &Known) {
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
@@ -101,7 +104,7 @@ fn put_until_full(server: &Server, round: &str, known: &Known) {
                 let (mut accepted, mut n) = (Instant::now(), 0);
                 while accepted.elapsed() < STAYS_FULL {
                     let key = format!("{round}/{writer}/{n:06}");
-                    match http.put(&key, &value(&key)).expect("an answer") {
+                    match http.put(&key, &value(&key)).expect("a response") {
                         Ok(revision) => {
                             known.lock().unwrap().insert(key, revision);
                             (accepted, n) = (Instant::now(), n + 1);
@@ -126,7 +129,7 @@ fn assert_all_there(server: &Server, known: &Known) {
     let mut http = server.http();
     for (key, revision) in known.lock().unwrap().iter() {
         let (status, answer) =
-            http.call("/v3/kv/range", &json!({"key": b64(key)})).expect("an answer");
+            http.call("/v3/kv/range", &json!({"key": b64(key)})).expect("a response");
         assert_eq!(status, 200, "{key}: {answer}");
         let found = &answer["kvs"][0];
         assert_eq!(number(&found["mod_revision"]), *revision, "{key}");
@@ -155,7 +158,7 @@ fn disarm(server: &Server) {
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + 2 * common::PATIENCE;
     while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -169,9 +172,9 @@ fn reserve(server: &Server) -> PathBuf {
     server.place.member().join("reserve")
 }
 
-fn is_deletable(http: &mut Http, key: &str) -> i64 {
+fn delete_key(http: &mut Http, key: &str) -> i64 {
     let (status, answer) =
-        http.call("/v3/kv/deleterange", &json!({"key": b64(key)})).expect("an answer");
+        http.call("/v3/kv/deleterange", &json!({"key": b64(key)})).expect("a response");
     assert_eq!(status, 200, "{answer}");
     assert_eq!(number(&answer["deleted"]), 1, "{key}");
     number(&answer["header"]["revision"])
@@ -192,7 +195,8 @@ fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
     kill_and_start(&mut server);
     assert_all_there(&server, &known);
 
-    // Recover: delete most keys and compact. The rest must fit on the disk beside the old image.
+    // Recover by deleting most keys and compacting. The rest must fit on the disk next to the old
+    // checkpoint.
     let kept = |n: usize| n.is_multiple_of(8);
     let keys = known.lock().unwrap().keys().cloned().enumerate().collect::<Vec<_>>();
     let gone: Vec<String> = keys.into_iter().filter(|(n, _)| !kept(*n)).map(|(_, k)| k).collect();
@@ -200,12 +204,12 @@ fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
     let mut http = server.http();
     for key in &gone {
         known.lock().unwrap().remove(key);
-        revision = is_deletable(&mut http, key);
+        revision = delete_key(&mut http, key);
     }
     call(&server, "/v3/kv/compaction", &json!({"revision": revision, "physical": true}));
     call(&server, "/v3/maintenance/defragment", &json!({}));
     wait_until("a reserve again", || reserve(&server).exists());
-    wait_until("the alarm ends", || !is_raised(&server));
+    wait_until("the alarm is cleared", || !is_raised(&server));
     for n in 0..20 {
         let key = format!("back/{n}");
         let revision = server.put(&key, &value(&key));
@@ -232,16 +236,16 @@ fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is
         known.lock().unwrap().insert(key, revision);
     }
     disk.fill();
-    // The first start uses the space of the reserve. The second start has to work without it.
+    // The first restart uses the reserve's space. The second has to work without it.
     for _ in 0..2 {
         kill_and_start(&mut server);
         wait_until("the alarm", || is_raised(&server));
         assert_all_there(&server, &known);
-        assert_no_space(&server.http().put("more", "v").expect("an answer").expect_err("full"));
+        assert_no_space(&server.http().put("more", "v").expect("a response").expect_err("full"));
         let mut http = server.http();
         let key = known.lock().unwrap().keys().next().cloned().expect("a key");
         known.lock().unwrap().remove(&key);
-        is_deletable(&mut http, &key);
+        delete_key(&mut http, &key);
         // Also take the space that the reserve has released.
         disk.fill();
     }
@@ -249,7 +253,7 @@ fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is
     wait_until("the alarm comes back", || is_raised(&server));
     fs::remove_file(disk.other_file()).expect("removed");
     wait_until("a reserve again", || reserve(&server).exists());
-    wait_until("the alarm ends", || !is_raised(&server));
+    wait_until("the alarm is cleared", || !is_raised(&server));
     server.put("more", "v");
     assert_all_there(&server, &known);
     assert!(server.stop().0.success());
@@ -257,7 +261,7 @@ fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is
 
 #[test]
 #[ignore = "needs root and loop devices"]
-fn a_member_that_has_used_up_its_reserve_ends_and_comes_back_when_there_is_space() {
+fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space() {
     let disk = Disk::new();
     let place = Place::in_directory(tempfile::tempdir_in(&disk.at).expect("a directory"));
     let mut cluster = Cluster::start_in(place, &["--checkpoint-wal-bytes=67108864"]);
@@ -270,23 +274,26 @@ fn a_member_that_has_used_up_its_reserve_ends_and_comes_back_when_there_is_space
                     break;
                 }
                 let key = format!("key/{}", n % 100);
-                http.put(&key, &value(&key)).expect("an answer").expect("two members have space");
+                http.put(&key, &value(&key)).expect("a response").expect("two members have space");
                 std::thread::sleep(Duration::from_millis(10));
             }
         });
-        // Ends the scope also if something fails.
+        // Stops the writer even on a panic, so that the scope can exit.
         let _over = Over(&is_over);
         let ends_full = |cluster: &mut Cluster| {
             let began = Instant::now();
             let process = &mut cluster.members[0].process;
             while process.child.try_wait().expect("a child").is_none() {
-                assert!(began.elapsed() < ENDS_WITHIN, "the member goes on without space");
+                assert!(
+                    began.elapsed() < EXIT_TIMEOUT,
+                    "the member is still running without space"
+                );
                 // Also take the space that the member has released.
                 disk.fill();
                 std::thread::sleep(Duration::from_millis(100));
             }
             let (status, log) = process.end();
-            println!("ended after {:?}", began.elapsed());
+            println!("exited after {:?}", began.elapsed());
             assert_eq!(status.code(), Some(20), "{log}");
             assert!(log.contains("No space left on device"), "{log}");
             assert!(log.contains("Make room on its file system"), "{log}");
@@ -299,7 +306,7 @@ fn a_member_that_has_used_up_its_reserve_ends_and_comes_back_when_there_is_space
     cluster.wait_equal();
 }
 
-/// Sets this to true when it is dropped.
+/// Sets the flag on drop.
 struct Over<'a>(&'a AtomicBool);
 
 impl Drop for Over<'_> {

@@ -1,4 +1,4 @@
-//! A client that takes all it can get must not take it from others.
+//! Isolation between clients: an abusive client must not starve the others.
 
 mod common;
 
@@ -20,7 +20,7 @@ use common::{Http, PATIENCE, Server};
 
 /// One connection watches the whole history thousands of times, and reads nothing.
 #[test]
-fn unread_watches_take_neither_memory_nor_turns_from_others() {
+fn unread_watches_do_not_starve_other_clients() {
     const WATCHES: u64 = 2000;
     let mut attack = Attack::on(Server::start_with(|command| {
         command.args(["--cores", "1"]);
@@ -28,30 +28,31 @@ fn unread_watches_take_neither_memory_nor_turns_from_others() {
     let value = "v".repeat(64 << 10);
     for i in 0..16 {
         let put = attack.other_client.put(&format!("history/{i}"), &value);
-        put.expect("answered").expect("accepted");
+        put.expect("a response").expect("accepted");
     }
     attack.memory_bytes = attack.server.memory_bytes();
-    let mut deaf = UnreadWatches::connect(&attack.server);
-    deaf.open(WATCHES as usize - 100, 1);
-    deaf.open(1, 100);
+    let mut stalled = UnreadWatches::connect(&attack.server);
+    stalled.open(WATCHES as usize - 100, 1);
+    stalled.open(1, 100);
     wait_until("all watchers exist", || watchers(&mut attack.other_client) == WATCHES);
 
     let create = json!({"key": b64("history/"), "range_end": b64("history0"), "start_revision": 1});
     let watch = attack.server.http().stream("/v3/watch", &json!({ "create_request": create }));
     let (mut watch, mut events) = (watch.expect("a stream"), 0);
     while events < 16 {
-        let response = watch.next().expect("served").expect("it goes on");
+        let response = watch.next().expect("served").expect("the stream stays open");
         events += response["result"]["events"].as_array().map_or(0, Vec::len);
     }
     attack.assert_others_served("unread watches");
     attack.assert_never_grew_by(384 * MIB, "unread watches");
-    drop(deaf);
-    wait_until("the memory is given back", || {
+    drop(stalled);
+    wait_until("the memory is freed", || {
         attack.server.memory_bytes() < attack.memory_bytes + 64 * MIB
     });
 }
 
-/// jetcd opens a stream for each watcher. Version 0.8.3 leaves it half-closed when the watcher is closed.
+/// jetcd opens a stream for each watcher. Version 0.8.3 leaves it half-closed when the watcher is
+/// closed.
 #[test]
 fn half_closed_streams_do_not_use_up_a_connection() {
     let server = Server::start();
@@ -81,23 +82,25 @@ fn half_closed_streams_do_not_use_up_a_connection() {
 }
 
 fn watchers(http: &mut Http) -> u64 {
-    let page = http.request("GET", "/metrics", b"").expect("an answer").text();
+    let page = http.request("GET", "/metrics", b"").expect("a response").text();
     let line =
         page.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "));
     line.and_then(|count| count.parse().ok()).expect("a number")
 }
 
-/// A few bytes of a request can refer to a long head that was sent before. Its refusal must not repeat that.
+/// With HPACK, a few request bytes can refer to a large header sent earlier. The error response
+/// must not echo it.
 #[test]
-fn refusals_that_nobody_reads_need_little_memory() {
+fn unread_error_responses_use_little_memory() {
     let mut attack = Attack::on(Server::start());
-    let deaf: Vec<_> = (0..4).map(|_| refused_calls(&attack.server)).collect();
-    attack.assert_others_served("unread refusals");
-    attack.assert_never_grew_by(48 * MIB, "unread refusals");
-    drop(deaf);
+    let stalled: Vec<_> = (0..4).map(|_| refused_calls(&attack.server)).collect();
+    attack.assert_others_served("unread errors");
+    attack.assert_never_grew_by(48 * MIB, "unread errors");
+    drop(stalled);
 }
 
-/// Writes values of 1.4 MB on one connection, 64 at a time, until `over` is set. Returns how many were written.
+/// Writes values of 1.4 MB on one connection, 64 at a time, until `over` is set. Returns how many
+/// were written.
 fn flood(port: u16, over: &Arc<AtomicBool>) -> usize {
     grpc::runtime().block_on(async {
         let connection = grpc::connect(port).await.expect("a connection");
@@ -117,61 +120,63 @@ fn flood(port: u16, over: &Arc<AtomicBool>) -> usize {
         });
         let mut written = 0;
         for writer in writers.collect::<Vec<_>>() {
-            written += writer.await.expect("it ends");
+            written += writer.await.expect("no panic");
         }
         written
     })
 }
 
-/// Writes short values one after the other for some seconds. Returns how many were refused.
-fn write_short_values(port: u16) -> usize {
+/// Writes small values sequentially for a few seconds. Returns how many were rejected.
+fn write_small_values(port: u16) -> usize {
     let (mut http, began) = (Http::connect(port), Instant::now());
     let (mut took, mut refused) = (Vec::new(), 0);
     while began.elapsed() < Duration::from_secs(3) {
-        let asked = Instant::now();
+        let sent = Instant::now();
         // On a very busy machine the leader can change.
-        let put = http.put("polite", "x").expect("answered");
+        let put = http.put("polite", "x").expect("a response");
         refused += usize::from(put.is_err_and(|it| it.to_string().contains("too many requests")));
-        took.push(asked.elapsed());
+        took.push(sent.elapsed());
     }
     took.sort();
-    let [half, most] = [50, 99].map(|share| took[took.len() * share / 100]);
-    println!("{} short writes, {refused} refused, p50 {half:?}, p99 {most:?}", took.len());
+    let [p50, p99] = [50, 99].map(|share| took[took.len() * share / 100]);
+    println!("{} small writes, {refused} rejected, p50 {p50:?}, p99 {p99:?}", took.len());
     refused
 }
 
-/// One client of a member writes long values as fast as it can. All others write short ones, at any member.
+/// One client floods a member with large values while others write small ones to every member.
 #[test]
-fn short_writes_of_others_are_not_refused_during_a_flood_of_long_ones() {
+fn small_writes_are_not_rejected_during_a_flood_of_large_ones() {
     let cluster = Cluster::start();
     let leader = cluster.leader(&[0, 1, 2]);
     for at in [leader, (leader + 1) % 3] {
         let over = Arc::new(AtomicBool::new(false));
         let (port, until) = (cluster.members[at].place.client, Arc::clone(&over));
-        let greedy = std::thread::spawn(move || flood(port, &until));
-        let polite = cluster.ports().into_iter();
-        let polite = polite.map(|port| std::thread::spawn(move || write_short_values(port)));
-        let polite: Vec<_> = polite.collect();
-        let refused: usize = polite.into_iter().map(|it| it.join().expect("it is served")).sum();
+        let abusive = std::thread::spawn(move || flood(port, &until));
+        let well_behaved = cluster.ports().into_iter();
+        let well_behaved =
+            well_behaved.map(|port| std::thread::spawn(move || write_small_values(port)));
+        let well_behaved: Vec<_> = well_behaved.collect();
+        let refused: usize =
+            well_behaved.into_iter().map(|it| it.join().expect("it is served")).sum();
         over.store(true, Ordering::Relaxed);
-        println!("{} long values were written", greedy.join().expect("it ends"));
-        assert_eq!(refused, 0, "short writes were refused");
+        println!("{} large values were written", abusive.join().expect("no panic"));
+        assert_eq!(refused, 0, "small writes were rejected");
     }
 }
 
-/// A client without rights does everything at once: long writes, watches that it does not read, silent connections, and
-/// requests that are refused and logged.
+/// An unprivileged client combines large writes, unread watches, idle connections, and requests
+/// that are rejected and logged.
 #[test]
-fn a_client_that_attacks_in_all_ways_at_once_only_harms_itself() {
+fn a_combined_attack_harms_only_the_attacker() {
     let mut attack = Attack::on(Server::start_with(|command| {
-        // A fast disk takes more than the usual quota during this test.
+        // On a fast disk, this test would exceed the default quota.
         command.args(["--quota-backend-bytes", "64000000000"]);
     }));
     let over = Arc::new(AtomicBool::new(false));
     let (port, until) = (attack.port(), Arc::clone(&over));
     let long_values = std::thread::spawn(move || flood(port, &until));
-    let mut deaf = UnreadWatches::connect(&attack.server);
-    deaf.open(1000, 1);
+    let mut stalled = UnreadWatches::connect(&attack.server);
+    stalled.open(1000, 1);
     let silent: Vec<_> = (0..500).map(|_| attack.server.socket()).collect();
     let until = Arc::clone(&over);
     let refused = std::thread::spawn(move || {
@@ -179,21 +184,21 @@ fn a_client_that_attacks_in_all_ways_at_once_only_harms_itself() {
         let mut http = Http::connect(port);
         while !until.load(Ordering::Relaxed) {
             let answer = http.call("/v3/auth/authenticate", &login);
-            // The server may close the connection of a client that takes too much.
+            // The server may close an abusive client's connection.
             answer.map(drop).unwrap_or_else(|_| http = Http::connect(port));
         }
     });
     let wait = || std::thread::sleep(Duration::from_secs(4));
-    let ((), served) = attack.with_other_client("all at once", wait);
+    let ((), served) = attack.with_other_client("combined attack", wait);
     assert!(served > 10, "{served} puts and gets in four seconds");
     over.store(true, Ordering::Relaxed);
-    println!("{} long values were written", long_values.join().expect("it ends"));
-    refused.join().expect("it ends");
+    println!("{} long values were written", long_values.join().expect("no panic"));
+    refused.join().expect("no panic");
     drop(silent);
-    attack.assert_others_served("all at once");
+    attack.assert_others_served("combined attack");
 }
 
-/// Idle connections have all descriptors when the log needs one for its next segment.
+/// Idle connections hold all file descriptors when the log needs one for its next segment.
 #[test]
 fn idle_connections_leave_descriptors_to_the_log() {
     if common::stand_in() {
@@ -202,25 +207,25 @@ fn idle_connections_leave_descriptors_to_the_log() {
     let mut server = Server::start_with(|command| {
         command.args(["--cores", "1"]);
     });
-    // Each one gets an answer, so the server has accepted all of them before the writer.
+    // Make a request on each, so that the server has accepted all of them before the writer's.
     let mut idle: Vec<_> = (0..100).map(|_| server.http()).collect();
     for http in &mut idle {
-        http.request("GET", "/version", b"").expect("an answer");
+        http.request("GET", "/version", b"").expect("a response");
     }
     let (mut writer, value) = (server.http(), "v".repeat(512 << 10));
-    writer.put("filler", "short").expect("answered").expect("accepted");
+    writer.put("filler", "short").expect("a response").expect("accepted");
     allow_no_more_files(&server);
     let logs = server.place.member().join("wal");
     let before = newest_segment(&logs);
     while newest_segment(&logs) < before + 3 {
-        writer.put("filler", &value).expect("answered").expect("accepted");
+        writer.put("filler", &value).expect("a response").expect("accepted");
     }
     server.assert_serves();
     assert_eq!(server.process.output.text().matches("too many connections").count(), 1);
     drop(idle);
 }
 
-/// Lowers the limit of a process to the descriptors that it has.
+/// Lowers the server's descriptor limit to the number it has open.
 fn allow_no_more_files(server: &Server) {
     let pid = server.process.child.id();
     let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count() as u64;
@@ -232,7 +237,7 @@ fn allow_no_more_files(server: &Server) {
     assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
 }
 
-/// The highest number of a segment in this directory.
+/// The highest segment number in this directory.
 fn newest_segment(logs: &Path) -> u64 {
     let entries = std::fs::read_dir(logs).expect("the logs").flatten();
     let number = |name: &str| match parse_name(name)? {

@@ -1,5 +1,5 @@
-//! Members of a cluster that know less than they did: a disk is lost, or replaced by an older copy. They must not take
-//! part again, whatever the order of starts, and no acknowledged write is lost.
+//! Members that have lost state, because their disk was wiped or replaced by an older copy. They
+//! must not rejoin, whatever the startup order, and no acknowledged write may be lost.
 
 mod common;
 
@@ -14,7 +14,7 @@ const LOST: Option<i32> = Some(19);
 
 fn put(cluster: &Cluster, at: usize, key: &str) {
     let port = cluster.members[at].place.client;
-    Http::connect(port).put(key, "x").expect("an answer").expect("a put is accepted");
+    Http::connect(port).put(key, "x").expect("a response").expect("a put is accepted");
 }
 
 fn stop(cluster: &mut Cluster, at: usize) {
@@ -40,7 +40,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Waits for the end of a member whose data is too old, or that has lost it. It says how to replace it.
+/// Waits for a member with stale or lost data to exit, and checks that it explains how to replace
+/// it.
 fn expect_lost(cluster: &mut Cluster, at: usize, why: &str) {
     let (status, log) = cluster.members[at].process.end();
     assert_eq!(status.code(), LOST, "{log}");
@@ -48,7 +49,7 @@ fn expect_lost(cluster: &mut Cluster, at: usize, why: &str) {
 }
 
 #[test]
-fn an_older_copy_of_a_data_directory_is_refused() {
+fn an_older_copy_of_a_data_directory_is_rejected() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader(&[0, 1, 2]);
     let follower = (leader + 1) % 3;
@@ -72,7 +73,8 @@ fn an_older_copy_of_a_data_directory_is_refused() {
     put(&cluster, leader, "the others go on");
 }
 
-/// One member has missed a write, and another one has lost its disk. These two are a majority, and start first.
+/// One member has missed a write, and another one has lost its disk. These two are a majority, and
+/// start first.
 #[test]
 fn a_member_without_its_disk_does_not_vote() {
     let mut cluster = Cluster::start();
@@ -85,7 +87,7 @@ fn a_member_without_its_disk_does_not_vote() {
     cluster.members[leader].process.kill();
     cluster.members[lost].process.kill();
     remove_data(&cluster, lost);
-    // It finds no other member, so it begins as if the cluster was new.
+    // It reaches no other member, so it bootstraps as if the cluster were new.
     cluster.start_again(lost);
     assert!(cluster.members[lost].process.output.wait_for("starting a cored member", 0));
     cluster.start_again(behind);
@@ -94,16 +96,17 @@ fn a_member_without_its_disk_does_not_vote() {
     for at in [behind, leader] {
         cluster.wait_ready(at);
         let mut http = Http::connect(cluster.members[at].place.client);
-        assert_eq!(http.get("acknowledged").expect("an answer").as_deref(), Some("x"));
+        assert_eq!(http.get("acknowledged").expect("a response").as_deref(), Some("x"));
     }
-    // With another empty directory, it finds the others before it makes a new identity.
+    // With another empty directory, it reaches the others before it creates a new identity.
     remove_data(&cluster, lost);
     cluster.start_again(lost);
     let (status, log) = cluster.members[lost].process.end();
     assert!(!status.success() && log.contains("already been bootstrapped"), "{log}");
 }
 
-/// A service manager starts the member again and again with the same flags, also while an operator replaces it.
+/// A service manager keeps restarting the member with the same flags, even while an operator
+/// replaces it.
 #[test]
 fn a_member_without_its_disk_is_replaced_with_the_same_flags() {
     let mut cluster = Cluster::start();
@@ -130,11 +133,12 @@ fn a_member_without_its_disk_is_replaced_with_the_same_flags() {
     cluster.start_again(lost);
     cluster.wait_ready(lost);
     let mut http = Http::connect(cluster.members[lost].place.client);
-    assert_eq!(http.get("before").expect("an answer").as_deref(), Some("x"));
+    assert_eq!(http.get("before").expect("a response").as_deref(), Some("x"));
     assert_ne!(cluster.id(lost), id);
 }
 
-/// Two of three members have lost their disks and cannot know that there was a cluster. The third one keeps its data.
+/// Two of three members have lost their disks and cannot know that there was a cluster. The third
+/// one keeps its data.
 #[test]
 fn a_member_with_data_does_not_join_a_new_cluster_of_the_others() {
     let mut cluster = Cluster::start();
@@ -148,22 +152,22 @@ fn a_member_with_data_does_not_join_a_new_cluster_of_the_others() {
     cluster.start_again(2);
     for at in [2, 0] {
         let output = &cluster.members[at].process.output;
-        let says = output.wait_for("data of different clusters with the same name", 0);
-        assert!(says, "{}", output.text());
+        let is_logged = output.wait_for("data of different clusters with the same name", 0);
+        assert!(is_logged, "{}", output.text());
     }
     put(&cluster, 1, "newer");
-    // An operator decides for the old data.
+    // The operator chooses the old data.
     cluster.members.iter_mut().for_each(|member| member.process.kill());
     cluster.start_again_with(2, |command| {
         command.arg("--force-new-cluster");
     });
     cluster.wait_ready(2);
     let mut http = Http::connect(cluster.members[2].place.client);
-    assert_eq!(http.get("old").expect("an answer").as_deref(), Some("x"));
-    assert_eq!(http.get("new").expect("an answer"), None);
+    assert_eq!(http.get("old").expect("a response").as_deref(), Some("x"));
+    assert_eq!(http.get("new").expect("a response"), None);
 }
 
-/// No member that the absent one knows is left when it returns.
+/// By the time the absent member returns, every member it knew has been replaced.
 #[test]
 fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
     let mut cluster = Cluster::start();
@@ -187,7 +191,7 @@ fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
     cluster.wait_equal_among(&[away, 3]);
 }
 
-/// The first member begins with the data of another cluster, and the two others without `--follow`.
+/// The first member starts with another cluster's data, and the other two without `--follow`.
 #[test]
 fn members_that_began_with_different_data_do_not_form_one_cluster() {
     let source = common::Server::start();
@@ -205,9 +209,10 @@ fn members_that_began_with_different_data_do_not_form_one_cluster() {
     put(&cluster, 1, "the others go on");
 }
 
-/// The opposite order: the member without `--follow` has empty logs, and must not apply the leader's to an empty store.
+/// The opposite order: the member without `--follow` has empty logs, and must not apply the
+/// leader's to an empty store.
 #[test]
-fn an_empty_member_gets_the_data_with_which_its_cluster_began() {
+fn an_empty_member_receives_the_initial_data_of_its_cluster() {
     let source = common::Server::start();
     source.put("copied", "x");
     let mut cluster = Cluster::start();
@@ -239,7 +244,7 @@ fn a_new_cluster_is_not_forced_while_the_old_one_runs() {
 }
 
 #[test]
-fn a_member_that_has_moved_says_what_to_do() {
+fn a_member_with_a_new_peer_url_logs_how_to_update_it() {
     let mut cluster = Cluster::start();
     let id = cluster.id(0);
     stop(&mut cluster, 0);

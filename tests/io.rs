@@ -1,5 +1,5 @@
-//! Systems that refuse io_uring, direct writes or locked memory, as containers do: the member must
-//! choose another way by itself and work as usual.
+//! Systems that forbid io_uring, direct I/O or locked memory, as containers do. The member must
+//! fall back automatically and work as usual.
 
 mod common;
 
@@ -10,14 +10,14 @@ use serde_json::json;
 use common::failing_disk::{Disk, Health};
 use common::{Process, Server, refuse};
 
-/// Parts of `/metrics` and of the log if the server runs without io_uring.
+/// What `/metrics` and the log contain when the server runs without io_uring.
 const THREADS: [&str; 2] = [
     "cored_io_info{logs=\"threads\",sockets=\"epoll\"} 1\n",
     "\"sockets\":\"epoll\",\"logs\":\"threads\"",
 ];
 
 fn metrics(server: &Server) -> String {
-    server.http().request("GET", "/metrics", b"").expect("an answer").text()
+    server.http().request("GET", "/metrics", b"").expect("a response").text()
 }
 
 fn assert_threads(server: &Server) {
@@ -25,7 +25,7 @@ fn assert_threads(server: &Server) {
     assert!(page.contains(THREADS[0]) && log.contains(THREADS[1]), "{page}{log}");
 }
 
-/// Runs one of our programs under the same restrictions. It must succeed.
+/// Runs one of our binaries under the same restrictions and asserts that it succeeds.
 fn runs(program: &str, arguments: &[&str], refuse: fn(&mut Command)) {
     let mut command = Command::new(program);
     refuse(command.args(arguments));
@@ -35,8 +35,8 @@ fn runs(program: &str, arguments: &[&str], refuse: fn(&mut Command)) {
 
 const NO_DIRECT_WRITES: &str = "the file system has no direct writes";
 
-/// Writes, kills, reads, makes a checkpoint, kills again and stops the server, then makes and
-/// restores a backup. Returns the log of the first start.
+/// Exercises writes, crashes, checkpoints, backup and restore under the restrictions. Returns the
+/// log of the first run.
 fn run_everything(refuse: fn(&mut Command)) -> String {
     let mut server = Server::start_with(refuse);
     assert_threads(&server);
@@ -106,7 +106,7 @@ fn a_small_limit_of_locked_memory_is_accepted() {
 }
 
 #[test]
-fn writes_continue_when_the_kernel_has_no_memory_for_them_at_first() {
+fn writes_are_retried_when_the_kernel_is_out_of_memory() {
     let mut server = Server::start_with(|command| {
         command.env("CORED_IO", "auto");
     });
@@ -119,7 +119,7 @@ fn writes_continue_when_the_kernel_has_no_memory_for_them_at_first() {
         disk = Some(Disk::of(command, &data));
         command.env("CORED_IO", "epoll+uring");
     });
-    disk.expect("just made").set(Health::Busy);
+    disk.expect("just created").set(Health::Busy);
     for n in 0..100 {
         server.put(&format!("key{n}"), "v");
     }

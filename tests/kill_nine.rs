@@ -1,7 +1,7 @@
-//! kill -9 at random moments, with four writers. Acknowledged writes must exist with their
-//! revisions, revisions have no gaps, no revision that a client has seen is used twice, and a watch
-//! continues where it was interrupted. `CORED_KILLS` is the number of kills (CI: 200). In two
-//! thirds of the runs, checkpoints are made all the time.
+//! Sends SIGKILL at random times under four writers. Acknowledged writes must survive with their
+//! revisions, revisions must have no gaps, no revision that a client has seen may be reused, and a
+//! watch must resume where it was interrupted. `CORED_KILLS` sets the number of kills (200 in CI).
+//! Two thirds of the runs checkpoint continuously.
 
 mod common;
 
@@ -23,10 +23,9 @@ const WRITERS: usize = 4;
 /// Number of keys per writer. Few, so that they are overwritten and deleted often.
 const KEYS: u64 = 40;
 
-/// Make a checkpoint after this many bytes of log: several per second.
+/// A checkpoint threshold small enough to trigger several per second.
 const CHECKPOINT_BYTES: &str = "32768";
 
-/// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Change {
     key: String,
@@ -51,8 +50,8 @@ impl Acknowledged {
     }
 }
 
-/// Writes until the server has ended. Every value is written only once in the whole test, so that a
-/// repeated write would be detected.
+/// Writes until the server dies. Every value is unique in the test, so a write applied twice would
+/// be detected.
 fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &Acknowledged, seed: u64) {
     let Ok(mut http) = Http::try_connect(port) else { return };
     let mut random = Random::new(seed);
@@ -63,11 +62,11 @@ fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &Acknowledg
         let put = |i| Change { key: key(i), value: Some(value.clone()) };
         let done = match random.below(10) {
             0 => delete(&mut http, &key(random.below(KEYS))),
-            // These three keys are not neighbours, since the keys of all writers alternate.
+            // These three keys are not adjacent, since the keys of all writers interleave.
             1 | 2 => transaction(&mut http, vec![put(n), put(n + 13), put(n + 29)]),
             _ => http.put(&key(n), &value).map(|answer| {
                 let revision =
-                    answer.unwrap_or_else(|refusal| panic!("a put is refused: {refusal}"));
+                    answer.unwrap_or_else(|refusal| panic!("a put was rejected: {refusal}"));
                 Some((revision, vec![put(n)]))
             }),
         };
@@ -97,7 +96,7 @@ fn transaction(http: &mut Http, changes: Vec<Change>) -> Done {
     Ok(Some((number(&answer["header"]["revision"]), changes)))
 }
 
-/// A watch of all keys that continues after a restart, from the last revision it has seen.
+/// A watch of all keys that resumes after a restart from the last revision it saw.
 #[derive(Default)]
 struct Watcher {
     seen: History,
@@ -210,7 +209,7 @@ fn nothing_acknowledged_is_lost() {
     );
 }
 
-/// The names of the files with this extension in a part of the data directory, in order.
+/// The sorted names of the files with this extension in a subdirectory of the member directory.
 fn files(server: &Server, part: &str, extension: &str) -> Vec<String> {
     let entries = fs::read_dir(server.place.member().join(part)).into_iter().flatten();
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -219,20 +218,20 @@ fn files(server: &Server, part: &str, extension: &str) -> Vec<String> {
     names
 }
 
-/// The size of the logs, with files that are kept for new segments.
+/// The size of the WAL directory, including spare files.
 fn wal_bytes(server: &Server) -> u64 {
     let entries = fs::read_dir(server.place.member().join("wal")).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum()
 }
 
-/// The number of the newest checkpoint; 0 if there is none.
+/// The number of the latest checkpoint, or 0 if there is none.
 fn newest_checkpoint(server: &Server) -> u64 {
     let manifests = files(server, "checkpoint", ".manifest");
     manifests.last().map_or(0, |name| name[..12].parse().expect("a number"))
 }
 
 #[test]
-fn logs_stay_short_however_much_is_written() {
+fn the_wal_stays_small_however_much_is_written() {
     if common::stand_in() {
         return;
     }
@@ -253,9 +252,9 @@ fn logs_stay_short_however_much_is_written() {
             most = most.max(wal_bytes(&server));
         }
     }
-    // Twice the size after which a checkpoint is made, and 128 MB.
+    // The bound is twice the checkpoint threshold plus 128 MB.
     let made = newest_checkpoint(&server);
-    assert!(most <= 130 << 20, "{most} bytes of logs at once, {made} checkpoints");
+    assert!(most <= 130 << 20, "{most} bytes of WAL at the peak, {made} checkpoints");
     server.process.kill();
     server.start_again_with(small);
     for n in MEGABYTES - 8..MEGABYTES {
@@ -267,9 +266,9 @@ fn logs_stay_short_however_much_is_written() {
     println!("{MEGABYTES} MB, at most {most} bytes of logs, {made} checkpoints");
 }
 
-/// These values have 20 KB together, but each write fills a block of the log.
+/// The values are small, but each write fills a whole WAL block.
 #[test]
-fn the_padding_of_short_writes_counts_for_the_next_checkpoint() {
+fn wal_padding_counts_toward_the_checkpoint_threshold() {
     if common::stand_in() {
         return;
     }
@@ -282,7 +281,7 @@ fn the_padding_of_short_writes_counts_for_the_next_checkpoint() {
     assert!(server.process.output.wait_for("made a checkpoint", 0));
 }
 
-/// Kills the server while it starts. This must not harm the next start.
+/// Kills the server during startup, which must not harm the next startup.
 fn kill_while_starting(
     server: &mut Server,
     random: &mut Random,
@@ -295,12 +294,13 @@ fn kill_while_starting(
     process.kill();
 }
 
-/// After a restart: the watch continues without a gap and has seen all acknowledged changes.
+/// Checks after a restart that the watch resumes without a gap and has seen all acknowledged
+/// changes.
 fn check(server: &Server, acknowledged: &Acknowledged, watcher: &mut Watcher) {
     let upto = current(server);
     assert!(upto >= watcher.last, "revision {upto} after the watch saw {}", watcher.last);
     let lines = watcher.open(server.place.client).expect("a watch");
-    watcher.follow(lines, upto).expect("the watch goes on");
+    watcher.follow(lines, upto).expect("the watch resumes");
     for (revision, changes) in acknowledged.0.lock().unwrap().iter() {
         assert_eq!(
             watcher.seen.get(revision),

@@ -1,5 +1,5 @@
-//! The log, as an operator reads it: who leads and why, one line for each event; clients cannot fill it, and a member
-//! that nobody listens to works as well.
+//! The server's log output. It shows who leads and why with one line per event, clients cannot
+//! flood it, and a member keeps working when nobody reads it.
 
 mod common;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use common::cluster::{Cluster, wait_until};
 use common::{Http, PATIENCE, Place, Server};
 
-/// A pipe of 4 KiB that is full, so a process that writes to it waits.
+/// A full 4 KiB pipe, so that writing to it blocks.
 fn full_pipe() -> (File, OwnedFd) {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     let set = |command: i32, value: i32| {
@@ -29,7 +29,7 @@ fn full_pipe() -> (File, OwnedFd) {
     (OwnedFd::from(reader).into(), writer.into())
 }
 
-/// The exit code of a process that must end soon.
+/// Waits for a process to exit and returns its exit code.
 fn code(child: &mut Child) -> Option<i32> {
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
@@ -39,7 +39,7 @@ fn code(child: &mut Child) -> Option<i32> {
         std::thread::sleep(Duration::from_millis(10));
     }
     child.kill().expect("it runs");
-    panic!("the process did not end");
+    panic!("the process did not exit");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn a_member_works_while_nobody_reads_its_log() {
         let put = |mut http: Http| http.put("k", "v").is_ok_and(|put| put.is_ok());
         Http::try_connect(place.client).is_ok_and(put)
     });
-    // When somebody reads again, everything is there.
+    // Once the pipe is read again, the buffered lines appear.
     let mut lines = BufReader::new(reader).lines();
     let line = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains(common::READY)));
     assert!(line.is_some(), "no lines after the pipe was read");
@@ -66,7 +66,7 @@ fn a_member_works_while_nobody_reads_its_log() {
     assert!(lines.any(|line| line.is_ok_and(|line| line.contains("closed the member"))));
     assert_eq!(code(&mut child), Some(0));
 
-    // Nobody reads the last lines: it ends nevertheless, in order or with an error.
+    // The process exits, cleanly or with an error, even if nobody reads its last lines.
     let (_reader, mut child) = start(&mut place.command());
     wait_until("it serves again", || {
         let get = |mut http: Http| http.get("k").is_ok_and(|found| found.as_deref() == Some("v"));
@@ -80,7 +80,7 @@ fn a_member_works_while_nobody_reads_its_log() {
 }
 
 #[test]
-fn clients_cannot_fill_the_log() {
+fn clients_cannot_flood_the_log() {
     if common::stand_in() {
         return;
     }
@@ -90,7 +90,7 @@ fn clients_cannot_fill_the_log() {
     });
     let mut http = server.http();
     for _ in 0..REQUESTS {
-        assert_eq!(http.request("GET", "/version", &[]).expect("an answer").status, 421);
+        assert_eq!(http.request("GET", "/version", &[]).expect("a response").status, 421);
     }
     let mut logged = 0;
     wait_until("all requests are logged or counted", || {
@@ -106,7 +106,7 @@ fn clients_cannot_fill_the_log() {
 }
 
 #[test]
-fn the_log_tells_who_leads_and_why() {
+fn the_log_shows_who_leads_and_why() {
     if common::stand_in() {
         return;
     }
@@ -118,7 +118,7 @@ fn the_log_tells_who_leads_and_why() {
     // Waits for a line with this message and these parts.
     let says = |cluster: &Cluster, at: usize, from: usize, message: &str, parts: &[&str]| {
         let output = &cluster.members[at].process.output;
-        wait_until(&format!("m{at} says {message:?} {parts:?}"), || {
+        wait_until(&format!("m{at} logs {message:?} {parts:?}"), || {
             let text = output.text();
             let mut lines = text[from..].lines().filter(|line| line.contains(message));
             lines.any(|line| parts.iter().all(|part| line.contains(part)))
@@ -156,11 +156,11 @@ fn the_log_tells_who_leads_and_why() {
         says(&cluster, at, from[at], "lost the connection to a member", &[&names[next]]);
         says(&cluster, at, from[at], lost, &[&names[next]]);
     }
-    // The other one may first have noticed that this one stands for election.
+    // One of the two may have seen the other campaign before it noticed the exit itself.
     let tells = |at: usize| {
         cluster.members[at].process.output.text()[from[at]..].contains("its process has ended")
     };
-    assert!(tells(leader) || tells(last), "nobody tells why");
+    assert!(tells(leader) || tells(last), "no member logged the reason");
     cluster.leader(&[leader, last]);
     cluster.start_again(next);
     cluster.wait_ready(next);

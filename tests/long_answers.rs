@@ -1,5 +1,4 @@
-//! Answers of any size need bounded memory and delay no other client, even if their client does not
-//! read them.
+//! Responses of any size use bounded memory and delay no other client, even if they are never read.
 
 mod common;
 
@@ -23,9 +22,9 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 /// Writes `count` keys with this prefix, each with a value of `value_bytes`.
 fn fill(port: u16, prefix: &str, count: usize, value_bytes: usize) {
     let value = Bytes::from(vec![b'v'; value_bytes]);
-    let at_once = (1_000_000 / (value_bytes + 100)).clamp(1, 100);
+    let keys_per_txn = (1_000_000 / (value_bytes + 100)).clamp(1, 100);
     let keys: Vec<String> = (0..count).map(|n| format!("{prefix}{n:07}")).collect();
-    for keys in keys.chunks(at_once) {
+    for keys in keys.chunks(keys_per_txn) {
         let put = |key: &String| {
             let put =
                 pb::PutRequest { key: key.clone().into(), value: value.clone(), ..<_>::default() };
@@ -42,7 +41,7 @@ fn below(prefix: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: prefix.to_owned().into(), range_end: end.into(), ..<_>::default() }
 }
 
-/// Sends range requests and resets each at once.
+/// Sends range requests and resets each one immediately.
 async fn reset_ranges(port: u16, body: &Bytes, until: Instant) -> usize {
     let mut resets = 0;
     while Instant::now() < until {
@@ -67,7 +66,7 @@ async fn reset_ranges(port: u16, body: &Bytes, until: Instant) -> usize {
 
 /// Each such range costs the server a third of a millisecond, and the client almost nothing.
 #[test]
-fn ranges_that_are_reset_at_once() {
+fn reset_ranges_do_not_starve_other_clients() {
     let mut attack = Attack::new();
     let port = attack.port();
     fill(port, "some/", 1000, 256);
@@ -86,8 +85,8 @@ fn ranges_that_are_reset_at_once() {
     attack.assert_never_grew_by(300 * MIB, "ranges that are reset");
 }
 
-/// Requests a range on a new connection and reads only the beginning of the answer.
-async fn ask_and_do_not_read(
+/// Requests a range on a new connection and reads only the first chunk of the response.
+async fn request_without_reading(
     port: u16,
     body: Bytes,
 ) -> (h2::client::SendRequest<Bytes>, h2::RecvStream) {
@@ -98,13 +97,13 @@ async fn ask_and_do_not_read(
         .expect("a request");
     let (response, mut stream) = send.send_request(head, false).expect("a stream");
     stream.send_data(body, true).expect("sent");
-    let mut answer = response.await.expect("an answer").into_body();
+    let mut answer = response.await.expect("a response").into_body();
     answer.data().await.expect("a beginning").expect("a beginning");
     (send, answer)
 }
 
 #[test]
-fn long_ranges_that_nobody_reads() {
+fn unread_large_ranges_use_bounded_memory() {
     let mut attack = Attack::new();
     let port = attack.port();
     fill(port, "long/", 100_000, 1000);
@@ -115,7 +114,7 @@ fn long_ranges_that_nobody_reads() {
         let ask = async {
             let mut unread = Vec::new();
             for _ in 0..20 {
-                unread.push(ask_and_do_not_read(port, body.clone()).await);
+                unread.push(request_without_reading(port, body.clone()).await);
             }
             unread
         };
@@ -138,9 +137,10 @@ fn long_ranges_that_nobody_reads() {
     attack.assert_never_grew_by(100 * MIB, "a range of 100 MB");
 }
 
-/// A transaction that only reads is answered like its ranges. All of these together are too large.
+/// A read-only transaction is streamed like its ranges. 128 of them exceed the maximum response
+/// size.
 #[test]
-fn a_transaction_of_many_long_ranges() {
+fn a_transaction_of_large_ranges_uses_bounded_memory() {
     let mut attack = Attack::new();
     let port = attack.port();
     fill(port, "txn/", 33_000, 1000);
@@ -151,7 +151,7 @@ fn a_transaction_of_many_long_ranges() {
     let (answer, _) = attack.with_other_client("a transaction of many long ranges", || ask(128));
     assert_eq!(answer, Err((8, "etcdserver: response is too large".to_owned())));
     let (answer, _) = attack.with_other_client("a transaction of 3 long ranges", || ask(3));
-    let answer = answer.expect("an answer");
+    let answer = answer.expect("a response");
     assert_eq!(answer.responses.len(), 3);
     for response in answer.responses {
         let Some(Answer::ResponseRange(range)) = response.response else { panic!("a range") };
@@ -162,9 +162,9 @@ fn a_transaction_of_many_long_ranges() {
     attack.assert_never_grew_by(100 * MIB, "a transaction of many long ranges");
 }
 
-/// The gateway writes JSON while the rows are being read.
+/// The gateway streams JSON while the rows are being read.
 #[test]
-fn a_long_range_in_json() {
+fn a_large_range_is_complete_in_json() {
     let attack = Attack::new();
     fill(attack.port(), "json/", 6000, 500);
     let (key, range_end) = (b64("json/"), b64("json0"));
@@ -183,9 +183,10 @@ fn a_long_range_in_json() {
     assert_eq!(text(&kvs[5999]["key"]), "json/0005999");
 }
 
-/// 40 MB are several windows of the sorter. Each transaction of `fill` writes 100 keys, which are then ties by revision.
+/// 40 MB span several sort windows. Each `fill` transaction writes 100 keys, which therefore tie on
+/// revision.
 #[test]
-fn long_ranges_are_sorted() {
+fn large_ranges_are_sorted() {
     use pb::range_request::{SortOrder, SortTarget};
     let attack = Attack::new();
     let port = attack.port();
@@ -222,7 +223,8 @@ fn long_ranges_are_sorted() {
     assert_eq!(number(&txn["responses"][1]["response_range"]["count"]), 40_000);
 }
 
-/// The usual cure for a full store, through a follower. The response has more than the engine builds in one turn.
+/// The usual remedy for a full store, sent through a follower. The response is larger than the
+/// engine builds in one turn.
 #[test]
 fn a_cluster_deletes_a_large_prefix_in_one_revision() {
     const KEYS: usize = 20_000;

@@ -1,6 +1,5 @@
-//! The size of the store. When the quota is reached: which requests are refused, which still work,
-//! and how to recover without a restart or a defragmentation (delete, compact, disarm the alarm).
-//! And automatic compaction.
+//! Store size, the quota and automatic compaction. Covers which requests a full store rejects, and
+//! recovering without a restart or defragmentation (delete, compact, disarm the alarm).
 
 mod common;
 
@@ -20,7 +19,7 @@ fn limited() -> Server {
     })
 }
 
-/// Writes values of 100 KB until one is refused. Returns the number of accepted ones.
+/// Writes 100 KB values until one is rejected. Returns how many were accepted.
 fn fill(server: &Server) -> usize {
     let value = b64("v".repeat(100_000));
     for n in 0..100 {
@@ -56,7 +55,7 @@ fn alarms(server: &Server, action: &str) -> Value {
 }
 
 fn page(server: &Server, path: &str) -> (u16, String) {
-    let answer = server.http().request("GET", path, b"").expect("an answer");
+    let answer = server.http().request("GET", path, b"").expect("a response");
     (answer.status, answer.text())
 }
 
@@ -65,7 +64,7 @@ fn put(server: &Server, key: &str) -> u16 {
 }
 
 #[test]
-fn the_store_is_never_smaller_than_what_is_in_use() {
+fn db_size_is_never_below_db_size_in_use() {
     let server = Server::start();
     let assert_share = |when: &str| {
         let status = status(&server);
@@ -89,7 +88,7 @@ fn the_store_is_never_smaller_than_what_is_in_use() {
 
 /// OpenShift defragments a member as long as 45 % of `dbSize` are not in use.
 #[test]
-fn only_garbage_looks_free_and_a_defragmentation_removes_it() {
+fn only_garbage_counts_as_unused_and_defragmentation_removes_it() {
     let server = Server::start();
     let call = |path: &str, body: Value| {
         let (status, answer) = server.call(path, &body);
@@ -123,11 +122,11 @@ fn only_garbage_looks_free_and_a_defragmentation_removes_it() {
 }
 
 #[test]
-fn a_full_store_refuses_to_grow_until_it_is_emptied_and_the_alarm_disarmed() {
+fn a_full_store_rejects_growth_until_it_is_emptied_and_the_alarm_disarmed() {
     let mut server = limited();
     server.put("small", "1");
-    let taken = fill(&server);
-    assert!((10..20).contains(&taken), "{taken} values of 100 KB");
+    let accepted = fill(&server);
+    assert!((10..20).contains(&accepted), "{accepted} values of 100 KB");
     let member = status(&server)["header"]["member_id"].clone();
     let raised = json!([{"memberID": member, "alarm": "NOSPACE"}]);
     assert_eq!(alarms(&server, "GET"), raised);
@@ -141,13 +140,13 @@ fn a_full_store_refuses_to_grow_until_it_is_emptied_and_the_alarm_disarmed() {
         let answer = server.call(path, body);
         assert_eq!(answer, (429, json!({"code": 8, "message": NO_SPACE})), "{path}");
     }
-    assert_eq!(server.get("small").as_deref(), Some("1"), "reads go on");
+    assert_eq!(server.get("small").as_deref(), Some("1"), "reads still work");
     let health = page(&server, "/health");
     assert_eq!(health, (503, "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n".to_owned()));
     assert_eq!(page(&server, "/health?exclude=NOSPACE").0, 200);
     assert_eq!(page(&server, "/readyz").0, 200);
 
-    // The alarm is in the log: after a crash it is still raised, whatever the quota is.
+    // The alarm is logged, so it survives a crash regardless of the quota.
     server.crash();
     assert_eq!(alarms(&server, "GET"), raised);
     assert_eq!(put(&server, "small"), 429);
@@ -160,10 +159,10 @@ fn a_full_store_refuses_to_grow_until_it_is_emptied_and_the_alarm_disarmed() {
     let full = number(&status(&server), "dbSizeInUse");
     let delete = json!({"key": b64("fill"), "range_end": b64("film")});
     let (code, answer) = server.call("/v3/kv/deleterange", &delete);
-    assert_eq!((code, number(&answer, "deleted")), (200, taken as i64), "deletes go on");
+    assert_eq!((code, number(&answer, "deleted")), (200, accepted as i64), "deletes still work");
     let revision = &answer["header"]["revision"];
     let compact = json!({"revision": revision, "physical": true});
-    assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200, "compaction goes on");
+    assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200, "compaction still works");
     let now = status(&server);
     let emptied = number(&now, "dbSizeInUse");
     assert!(emptied < full / 10, "{full} bytes before, {emptied} after");
@@ -172,20 +171,20 @@ fn a_full_store_refuses_to_grow_until_it_is_emptied_and_the_alarm_disarmed() {
     assert_eq!(alarms(&server, "DEACTIVATE"), raised);
     assert_eq!(put(&server, "small"), 200);
     assert_eq!(page(&server, "/health").0, 200);
-    assert_eq!(fill(&server), taken, "as much fits as before");
+    assert_eq!(fill(&server), accepted, "as much fits as before");
 }
 
 #[test]
 fn without_space_the_alarm_is_raised_again_by_the_next_request() {
     let server = limited();
-    let taken = fill(&server);
+    let accepted = fill(&server);
     assert_ne!(alarms(&server, "DEACTIVATE"), Value::Null);
     assert_eq!(alarms(&server, "GET"), Value::Null);
-    assert_eq!(put(&server, "small"), 200, "what fits is taken");
+    assert_eq!(put(&server, "small"), 200, "a write that fits is accepted");
     assert_eq!(fill(&server), 0, "one more value of 100 KB is not");
     assert_ne!(alarms(&server, "GET"), Value::Null);
     assert_eq!(put(&server, "small"), 429);
-    assert!(taken > 0);
+    assert!(accepted > 0);
 }
 
 #[test]
@@ -207,14 +206,14 @@ fn history_is_compacted_automatically() {
     assert_eq!(server.get("a").as_deref(), Some("3"));
 }
 
-/// The bytes that a file or a directory takes on the disk.
+/// The disk usage of a file or directory, in bytes.
 fn disk_bytes(path: &Path) -> u64 {
     let inside = std::fs::read_dir(path).into_iter().flatten().flatten();
     let own = path.metadata().map_or(0, |found| found.blocks() * 512);
     own + inside.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
 }
 
-/// etcd takes 123 MiB.
+/// etcd uses 123 MiB here.
 #[test]
 fn a_small_store_needs_little_disk_however_much_is_written() {
     if common::stand_in() {

@@ -1,5 +1,6 @@
-//! Each release must open all data directories since 0.3, and restore all backups. `tests/releases` has
-//! a directory and a backup of each release, made by `tests/releases/make`. Its member was killed.
+//! Every release must open all data directories since 0.3 and restore all backups.
+//! `tests/releases/make` generates the fixtures in `tests/releases`: for each release, a backup and
+//! the data directory of a killed member.
 
 mod common;
 
@@ -15,8 +16,8 @@ use common::{Place, Process, Server};
 /// The releases whose data directories are rejected.
 const PREVIEWS: [&str; 2] = ["0.1.0", "0.2.0"];
 
-/// All keys at the newest revision, as `key=value create mod version lease`. For a long value, its
-/// length.
+/// All keys at the latest revision, as `key=value create mod version lease`. Large values are shown
+/// as their length.
 const NOW: &[&str] = &[
     "a=three 2 11 3 0",
     "big=70000 7 7 1 0",
@@ -51,10 +52,10 @@ fn keys(server: &Server, revision: i64) -> Vec<String> {
 }
 
 fn leased_keys(server: &Server, lease: i64) -> Vec<String> {
-    let ask = json!({"ID": lease.to_string(), "keys": true});
-    let (status, answer) = server.call("/v3/lease/timetolive", &ask);
+    let request = json!({"ID": lease.to_string(), "keys": true});
+    let (status, answer) = server.call("/v3/lease/timetolive", &request);
     assert_eq!(status, 200, "{answer}");
-    // The TTL was a million seconds when the directory was made. It does not decrease while no
+    // The TTL was a million seconds when the fixture was created. It does not decrease while no
     // member runs.
     assert!((900_000..=1_000_000).contains(&number(&answer["TTL"])), "{answer}");
     answer["keys"].as_array().into_iter().flatten().map(text).collect()
@@ -62,9 +63,9 @@ fn leased_keys(server: &Server, lease: i64) -> Vec<String> {
 
 /// The files in `tests/releases` whose names end with `suffix`, each with its release.
 fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
     let paths =
-        fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
+        fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path());
     let release = |path: PathBuf| {
         let release = path.file_name()?.to_str()?.strip_suffix(suffix)?.to_owned();
         Some((release, path))
@@ -85,8 +86,8 @@ fn unpack(archive: &Path) -> Place {
 
 fn check(place: Place) {
     let mut verify = Command::new(common::binary());
-    let (status, said) = Process::spawn(verify.arg("verify").arg(place.data())).end();
-    assert!(status.success(), "{said}");
+    let (status, output) = Process::spawn(verify.arg("verify").arg(place.data())).end();
+    assert!(status.success(), "{output}");
 
     let mut server = Server::start_in(place, |_| ());
     for restart in [false, true] {
@@ -112,7 +113,7 @@ fn check(place: Place) {
 }
 
 #[test]
-fn data_of_older_releases_is_all_there() {
+fn data_directories_of_older_releases_open_intact() {
     if common::stand_in() {
         return;
     }
@@ -129,9 +130,9 @@ fn data_of_older_releases_is_all_there() {
 fn check_rejected(archive: &Path) {
     let (place, untouched) = (unpack(archive), unpack(archive));
     for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {
-        let (status, said) = Process::spawn(place.command().args(flags)).end();
-        assert_eq!(status.code(), Some(16), "{said}");
-        assert!(said.contains("snapshot restore") && said.contains("--follow"), "{said}");
+        let (status, output) = Process::spawn(place.command().args(flags)).end();
+        assert_eq!(status.code(), Some(16), "{output}");
+        assert!(output.contains("snapshot restore") && output.contains("--follow"), "{output}");
     }
     let diff = Command::new("diff").arg("-r").arg(place.data()).arg(untouched.data()).status();
     assert!(diff.expect("there is diff").success());
@@ -146,12 +147,12 @@ fn backups_of_all_releases_are_restored() {
         let place = Place::new();
         let backup = place.directory.path().join("backup");
         let mut packed = flate2::read::GzDecoder::new(fs::File::open(packed).expect("a file"));
-        std::io::copy(&mut packed, &mut fs::File::create(&backup).expect("made"))
+        std::io::copy(&mut packed, &mut fs::File::create(&backup).expect("created"))
             .expect("unpacked");
         let mut restore = Command::new(env!("CARGO_BIN_EXE_coredctl"));
         restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
-        let (status, said) = Process::spawn(&mut restore).end();
-        assert!(status.success(), "{release}: {said}");
+        let (status, output) = Process::spawn(&mut restore).end();
+        assert!(status.success(), "{release}: {output}");
 
         let server = Server::start_in(place, |_| ());
         assert_eq!(keys(&server, 0), BEFORE, "{release}");

@@ -1,5 +1,5 @@
-//! CPU profiles of a running member. To take one, the kernel interrupts its threads by signals, which must not disturb
-//! any request, whatever does the I/O.
+//! CPU profiling of a running member. Sampling interrupts its threads with signals, which must not
+//! disturb any request with either I/O backend.
 
 mod common;
 
@@ -31,7 +31,7 @@ struct Sample {
     values: Vec<i64>,
 }
 
-/// The numbers of texts.
+/// Both fields are indexes into the string table.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Function {
     #[prost(int64, tag = "2")]
@@ -42,14 +42,14 @@ struct Function {
 
 fn take(server: &Server, query: &str) -> (u16, Vec<u8>) {
     let path = format!("/debug/pprof/profile?{query}");
-    let answer = server.http().request("GET", &path, b"").expect("an answer");
+    let answer = server.http().request("GET", &path, b"").expect("a response");
     (answer.status, answer.body)
 }
 
 fn put_until(server: &Server, is_over: &AtomicBool) {
     let (began, mut http) = (Instant::now(), server.http());
     while !is_over.load(Relaxed) && began.elapsed() < PATIENCE {
-        http.put("key", "value").expect("an answer").expect("a put is accepted");
+        http.put("key", "value").expect("a response").expect("a put is accepted");
     }
 }
 
@@ -60,7 +60,7 @@ fn a_profile_names_functions_and_disturbs_no_request() {
         let mut server = Server::start_with(|command| {
             command.arg("--enable-pprof");
         });
-        // To read the names takes some seconds on a busy machine.
+        // Symbolization takes several seconds on a busy machine.
         let is_over = AtomicBool::new(false);
         let (profile, refused, text) = thread::scope(|scope| {
             for _ in 0..4 {
@@ -80,7 +80,8 @@ fn a_profile_names_functions_and_disturbs_no_request() {
         GzDecoder::new(&profile.1[..]).read_to_end(&mut bytes).expect("compressed");
         let profile = Profile::decode(&bytes[..]).expect("a profile");
         assert!(profile.texts.iter().any(|text| text.starts_with("cored::")), "{profile:?}");
-        // Files are known if the build has line tables, which contain short names such as `{closure#0}`.
+        // Files are known if the build has line tables, which contain short names such as
+        // `{closure#0}`.
         for Function { name, file } in &profile.functions {
             let [name, file] = [name, file].map(|number| &profile.texts[*number as usize]);
             let is_own = file.starts_with(concat!(env!("CARGO_MANIFEST_DIR"), "/src/"));

@@ -1,4 +1,4 @@
-//! Members of a cluster that start again without the others. They show everything that they had shown before, or nothing.
+//! A member that restarts without its peers must expose everything it exposed before, or nothing.
 
 mod common;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 const KEYS: usize = 50;
 
-/// Calls `path` of all members.
+/// Calls `path` on every member.
 fn call_all(cluster: &Cluster, path: &str, body: &Value) {
     for at in 0..cluster.members.len() {
         let (status, answer) = cluster.call(at, path, body);
@@ -22,7 +22,7 @@ fn call(cluster: &Cluster, path: &str, body: &Value) {
     assert_eq!(status, 200, "{path}: {answer}");
 }
 
-/// The answer of a member to a serializable read of all keys, without a login.
+/// A member's response to an unauthenticated serializable read of all keys.
 fn read_alone(cluster: &Cluster, at: usize) -> (u16, Value) {
     let port = cluster.members[at].place.client;
     wait_until("it listens", || Http::try_connect(port).is_ok());
@@ -31,11 +31,11 @@ fn read_alone(cluster: &Cluster, at: usize) -> (u16, Value) {
 }
 
 #[test]
-fn a_member_that_starts_alone_shows_what_it_has_shown_before() {
+fn a_member_restarted_alone_serves_everything_it_served_before() {
     let mut cluster = Cluster::start();
     let mut http = Http::connect(cluster.members[0].place.client);
     for n in 0..KEYS {
-        http.put(&format!("{n}"), "x").expect("an answer").expect("a put");
+        http.put(&format!("{n}"), "x").expect("a response").expect("a put");
     }
     drop(http);
     call(&cluster, "/v3/lease/grant", &json!({ "ID": 7, "TTL": 600 }));
@@ -57,11 +57,11 @@ fn a_member_that_starts_alone_shows_what_it_has_shown_before() {
 }
 
 #[test]
-fn a_member_that_starts_alone_wants_the_login_that_it_wanted_before() {
+fn a_member_restarted_alone_still_requires_authentication() {
     let mut cluster = Cluster::start_with("http", |_| vec!["--bcrypt-cost=4".to_owned()]);
     call(&cluster, "/v3/kv/put", &json!({ "key": b64("secret"), "value": b64("x") }));
     cluster.wait_equal();
-    // The newest checkpoint has the key and no users.
+    // The latest checkpoint contains the key but no users.
     call_all(&cluster, "/v3/maintenance/defragment", &json!({}));
     call(&cluster, "/v3/auth/user/add", &json!({ "name": "root", "password": "secret" }));
     call(&cluster, "/v3/auth/user/grant", &json!({ "user": "root", "role": "root" }));

@@ -1,5 +1,5 @@
-//! Reads all revisions of a source, as archives, mirrors and new clusters that follow an old one do.
-//! `CORED_TEST_BINARY=/path/to/etcd` runs the same with etcd as the source.
+//! Streaming all revisions from a source, as archives, mirrors and standby clusters do.
+//! `CORED_TEST_BINARY=/path/to/etcd` runs the same tests with etcd as the source.
 
 mod common;
 
@@ -61,13 +61,13 @@ async fn put(client: &Client, key: &str, value: &str) -> i64 {
 
 #[test]
 fn revisions_arrive_complete_and_in_order() {
-    // Small fragments: those of etcd and cored are shorter than this and 512 KiB together.
+    // Force small watch fragments: in both etcd and cored they are limited to this plus 512 KiB.
     let mut server = Server::start_with(|command| {
         command.args(["--max-request-bytes", "200000"]);
     });
     run(async {
         let client = client_of(&server);
-        assert_eq!(newest(&client).await.expect("an answer").revision, 1);
+        assert_eq!(newest(&client).await.expect("a response").revision, 1);
         let mut revisions = Revisions::after(Rc::clone(&client), Known::number(1));
         assert_eq!(revisions.next().await.expect("an open watch"), Step::Opened { newest: 1 });
         for batch in 0..10 {
@@ -94,12 +94,12 @@ fn revisions_arrive_complete_and_in_order() {
 
         server.crash();
         assert_eq!(put(&client_of(&server), "a", "2").await, 14);
-        assert_eq!(changes(&mut revisions).await.revision, 14, "the watch goes on");
+        assert_eq!(changes(&mut revisions).await.revision, 14, "the watch resumes");
     });
 }
 
-/// A watcher that is behind registers again while the writes of others are not committed. These can be more than a shard
-/// returns at once.
+/// A lagging watcher re-registers while other writes are uncommitted. Those can exceed what a shard
+/// returns in one batch.
 #[test]
 fn large_writes_do_not_stop_a_reader() {
     const WRITERS: i64 = 32;
@@ -128,7 +128,7 @@ fn large_writes_do_not_stop_a_reader() {
 }
 
 #[test]
-fn a_source_without_the_next_revision_is_refused() {
+fn a_source_without_the_next_revision_is_rejected() {
     let server = Server::start();
     run(async {
         let client = client_of(&server);
@@ -140,10 +140,10 @@ fn a_source_without_the_next_revision_is_refused() {
         let same = Known::new(&changed);
         assert_eq!(changes(&mut after(same.clone())).await.revision, 4);
 
-        assert_eq!(compacted(&client).await.expect("an answer"), 0);
+        assert_eq!(compacted(&client).await.expect("a response"), 0);
         let physical = true;
         client.call(&pb::CompactionRequest { revision: 4, physical }).await.expect("a compaction");
-        assert_eq!(compacted(&client).await.expect("an answer"), 4);
+        assert_eq!(compacted(&client).await.expect("a response"), 4);
         assert_eq!(changes(&mut after(Known::number(4))).await.revision, 5);
         let error = failure(&mut after(same)).await;
         assert!(matches!(error, Error::Compacted { next: 4, compacted: 4 }), "{error}");

@@ -1,7 +1,8 @@
-//! A member whose disk hangs or is very slow: the others go on, and the member says what is wrong.
+//! A member whose disk stalls or is very slow. The other members carry on, and the member reports
+//! the problem.
 //!
-//! `fsfreeze` on a small file system needs root and a loop device. Where that is not possible, the test says so and
-//! is left out. The other tests delay system calls of one process, for which no rights are necessary.
+//! The `fsfreeze` test needs root and a loop device, and is skipped without them. The other tests
+//! delay one process's system calls, which needs no privileges.
 
 mod common;
 
@@ -17,7 +18,7 @@ use common::writers::Writers;
 use cored::checkpoint::Manifest;
 use serde_json::{Value, json};
 
-/// The longest time without a write. It is 1.1 s on a machine without other load.
+/// The longest acceptable gap between writes. It is 1.1 s on an idle machine.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 fn transfer(cluster: &Cluster, to: usize) {
@@ -30,8 +31,8 @@ fn transfer(cluster: &Cluster, to: usize) {
     }
 }
 
-/// Restarts member 0 so that its disk can hang, and transfers the leadership to `leader`.
-fn with_a_disk_that_can_hang(cluster: &mut Cluster, leader: usize) -> Disk {
+/// Restarts member 0 with disk fault injection, and transfers leadership to `leader`.
+fn restart_with_failing_disk(cluster: &mut Cluster, leader: usize) -> Disk {
     cluster.members[0].process.signal(libc::SIGTERM);
     let (status, log) = cluster.members[0].process.end();
     assert!(status.success(), "{log}");
@@ -40,17 +41,17 @@ fn with_a_disk_that_can_hang(cluster: &mut Cluster, leader: usize) -> Disk {
     cluster.start_again_with(0, |command| disk = Some(Disk::of(command, &data)));
     cluster.wait_ready(0);
     transfer(cluster, leader);
-    disk.expect("just made")
+    disk.expect("just created")
 }
 
 fn page(cluster: &Cluster, at: usize, path: &str) -> (u16, String) {
     let mut http = Http::connect(cluster.members[at].place.client);
-    let answer = http.request("GET", path, b"").expect("an answer");
+    let answer = http.request("GET", path, b"").expect("a response");
     (answer.status, String::from_utf8_lossy(&answer.body).into_owned())
 }
 
-/// The disk of member 0, which leads, hangs from `hang` to `end`.
-fn check_hanging_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce()) {
+/// Checks failover while the disk of member 0, the leader, is stalled between the two callbacks.
+fn check_stalled_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce()) {
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
     writers.measure();
@@ -58,10 +59,10 @@ fn check_hanging_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
     let began = Instant::now();
     writers.wait_for(200);
     let (longest, failed) = writers.measured();
-    println!("the leader's disk hangs: {longest:?} without a write, {failed} failed");
+    println!("the leader's disk stalls: {longest:?} without a write, {failed} failed");
     assert_ne!(cluster.leader(&[1, 2]), 0);
     assert!(longest < PAUSE_MAX, "{longest:?}");
-    // The member is alive, and says what is wrong.
+    // The member is alive and reports the problem.
     let (status, text) = page(cluster, 0, "/readyz");
     assert!(
         status == 503 && text.starts_with("[-]disk_write failed: a write to the disk"),
@@ -78,7 +79,7 @@ fn check_hanging_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
         writers.wait_for(100);
     }
     let put = Http::connect(cluster.members[0].place.client).put("waits", "for the disk");
-    put.expect("an answer").expect_err("this member cannot install it");
+    put.expect("a response").expect_err("this member cannot apply it");
     wait_until("the page of slow requests blames the disk", || {
         let slow: Value = serde_json::from_str(&page(cluster, 0, "/debug/slow").1).expect("JSON");
         let mut requests = slow["requests"].as_array().expect("a list").iter();
@@ -98,16 +99,16 @@ fn check_hanging_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
 }
 
 #[test]
-fn another_member_leads_when_the_disk_of_the_leader_hangs() {
+fn leadership_moves_when_the_leaders_disk_stalls() {
     let mut cluster = Cluster::start();
-    let disk = with_a_disk_that_can_hang(&mut cluster, 0);
-    check_hanging_leader(&cluster, || disk.set(Health::Hanging), || disk.set(Health::Sound));
+    let disk = restart_with_failing_disk(&mut cluster, 0);
+    check_stalled_leader(&cluster, || disk.set(Health::Hanging), || disk.set(Health::Sound));
 }
 
 #[test]
-fn another_member_leads_when_the_disk_of_the_leader_is_slow() {
+fn leadership_moves_when_the_leaders_disk_is_slow() {
     let mut cluster = Cluster::start();
-    let disk = with_a_disk_that_can_hang(&mut cluster, 0);
+    let disk = restart_with_failing_disk(&mut cluster, 0);
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
     disk.set(Health::Slow);
@@ -123,12 +124,12 @@ fn another_member_leads_when_the_disk_of_the_leader_is_slow() {
 }
 
 #[test]
-fn writes_go_on_while_the_disk_of_a_follower_hangs_or_is_slow() {
+fn writes_continue_while_a_followers_disk_is_stalled_or_slow() {
     if common::stand_in() {
         return;
     }
     let mut cluster = Cluster::start();
-    let disk = with_a_disk_that_can_hang(&mut cluster, 1);
+    let disk = restart_with_failing_disk(&mut cluster, 1);
     let writers = Writers::patient(cluster.ports()[1..].to_vec());
     writers.wait_for(200);
     writers.measure();
@@ -142,7 +143,7 @@ fn writes_go_on_while_the_disk_of_a_follower_hangs_or_is_slow() {
     assert!(cluster.members[0].process.output.wait_for("the disk works again", 0));
     writers.wait_for(500);
     let (longest, failed) = writers.measured();
-    println!("a follower's disk hangs, and is slow: {longest:?} without a write");
+    println!("a follower's disk stalls, then is slow: {longest:?} without a write");
     assert!(longest < PAUSE_MAX, "{longest:?}");
     assert_eq!((failed, cluster.leader(&[1, 2])), (0, 1));
     disk.set(Health::Sound);
@@ -150,7 +151,7 @@ fn writes_go_on_while_the_disk_of_a_follower_hangs_or_is_slow() {
     writers.end(&cluster, &[0, 1, 2]);
 }
 
-/// Changes a value in the newest checkpoint of a data directory, and the checksum with it.
+/// Changes a value in the latest checkpoint of a data directory, and updates the checksum to match.
 fn falsify(data: &Path, value: &[u8]) {
     let files = fs::read_dir(data.join("member/checkpoint")).expect("readable");
     let files = files.map(|entry| entry.expect("readable").path());
@@ -168,16 +169,16 @@ fn falsify(data: &Path, value: &[u8]) {
     fs::write(path, manifest.encode()).expect("writable");
 }
 
-/// Wrong memory or a bug can do that. The flag only shortens the minute between two checks.
+/// Faulty RAM or a bug can cause this. The flag only shortens the check interval from one minute.
 #[test]
-fn a_member_with_other_data_and_right_checksums_is_found_at_a_compaction() {
+fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
     if common::stand_in() {
         return;
     }
     let mut cluster =
         Cluster::start_with("http", |_| vec!["--compact-hash-check-time=100ms".into()]);
     let put = Http::connect(cluster.members[0].place.client).put("a", "the right value");
-    let revision = put.expect("an answer").expect("a put");
+    let revision = put.expect("a response").expect("a put");
     assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
     cluster.members[0].process.signal(libc::SIGTERM);
     cluster.members[0].process.end();
@@ -185,7 +186,8 @@ fn a_member_with_other_data_and_right_checksums_is_found_at_a_compaction() {
     cluster.start_again(0);
     cluster.wait_ready(0);
     assert_eq!(cluster.call(1, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
-    // While a sound member lacks the compaction, there is no majority, and an alarm for member 0 can come first.
+    // Until both healthy members have compacted there is no majority, so an alarm for member ID 0
+    // may come first.
     let expected = json!({ "memberID": cluster.id(0).to_string(), "alarm": "CORRUPT" });
     wait_until("the alarm names this member", || {
         let (_, answer) = cluster.call(1, "/v3/maintenance/alarm", &json!({}));
@@ -193,19 +195,19 @@ fn a_member_with_other_data_and_right_checksums_is_found_at_a_compaction() {
     });
 }
 
-/// A small file system that can be frozen. It is unmounted when this is dropped.
+/// A small file system that can be frozen. It is unmounted on drop.
 struct FileSystem {
     at: PathBuf,
     _image: tempfile::TempDir,
 }
 
 impl FileSystem {
-    /// `None` where it is not possible.
+    /// `None` without root and loop devices.
     fn new() -> Option<FileSystem> {
         let directory = common::directory();
         let (image, at) = (directory.path().join("image"), directory.path().join("disk"));
-        fs::File::create(&image).expect("made").set_len(1 << 30).expect("its size");
-        fs::create_dir(&at).expect("made");
+        fs::File::create(&image).expect("created").set_len(1 << 30).expect("its size");
+        fs::create_dir(&at).expect("created");
         let made = runs(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image))
             && runs(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
         made.then_some(FileSystem { at, _image: directory })
@@ -228,7 +230,7 @@ fn runs(command: &mut Command) -> bool {
 }
 
 #[test]
-fn another_member_leads_when_the_file_system_of_the_leader_is_frozen() {
+fn leadership_moves_when_the_leaders_file_system_is_frozen() {
     let Some(disk) = FileSystem::new() else {
         return common::left_out("root and loop devices");
     };
@@ -236,5 +238,5 @@ fn another_member_leads_when_the_file_system_of_the_leader_is_frozen() {
     let flags = |at| if at == 0 { vec![format!("--data-dir={data}")] } else { Vec::new() };
     let cluster = Cluster::start_with("http", flags);
     transfer(&cluster, 0);
-    check_hanging_leader(&cluster, || assert!(disk.freeze(true)), || assert!(disk.freeze(false)));
+    check_stalled_leader(&cluster, || assert!(disk.freeze(true)), || assert!(disk.freeze(false)));
 }

@@ -1,6 +1,6 @@
-//! A member with little memory. It is killed again and again while clients write as fast as they can, and each start must
-//! find enough memory. The test needs the right to create a cgroup, which root has on most machines. Elsewhere it is left
-//! out.
+//! A member with little memory is killed repeatedly while clients write as fast as they can, and
+//! every recovery must fit in the limit. The tests need permission to create a cgroup, which root
+//! usually has, and are skipped otherwise.
 
 mod common;
 
@@ -22,7 +22,7 @@ const MEMORY_BYTES: u64 = 128 << 20;
 
 const KILLS: usize = 4;
 
-/// After this time, or after so many keys, the member is killed.
+/// The member is killed after this long or this many keys, whichever comes first.
 const RUN: Duration = Duration::from_secs(6);
 const RUN_KEYS: usize = 400_000;
 
@@ -31,11 +31,11 @@ const CLIENTS: usize = 4;
 /// Keys that a client writes with one request.
 const TXN_KEYS: usize = 100;
 
-/// A group of processes with a limit on their memory. All of them must have ended when this is dropped.
+/// A cgroup with a memory limit. All its processes must have exited before it is dropped.
 struct Cgroup(PathBuf);
 
 impl Cgroup {
-    /// `None` without the right to do that.
+    /// `None` without permission to create one.
     fn create(name: &str, memory_bytes: u64) -> Option<Cgroup> {
         let versions =
             [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
@@ -88,7 +88,7 @@ fn write(port: u16, run: usize) -> usize {
                     };
                     let puts: Vec<Value> = (0..TXN_KEYS).map(put).collect();
                     let answer = http.call("/v3/kv/txn", &json!({ "success": puts }));
-                    assert_eq!(answer.expect("an answer").0, 200);
+                    assert_eq!(answer.expect("a response").0, 200);
                     written.fetch_add(TXN_KEYS, Relaxed);
                 }
             });
@@ -97,11 +97,11 @@ fn write(port: u16, run: usize) -> usize {
     written.into_inner()
 }
 
-/// Nothing is written to a checkpoint meanwhile, because the first start has all memory of the machine.
+/// The first run has no memory limit, so it takes no checkpoint and leaves all data in the WAL.
 #[test]
-fn a_start_without_enough_memory_says_how_much_it_needs() {
+fn startup_without_enough_memory_reports_how_much_it_needs() {
     let Some(cgroup) = Cgroup::create("less", 160 << 20) else {
-        return common::left_out("the right to create a cgroup with a limit on memory");
+        return common::left_out("permission to create a cgroup with a memory limit");
     };
     let mut server = Server::start();
     let value = "v".repeat(1 << 20);
@@ -119,9 +119,9 @@ fn a_start_without_enough_memory_says_how_much_it_needs() {
 }
 
 #[test]
-fn a_member_that_is_killed_has_enough_memory_for_its_next_start() {
+fn a_killed_member_has_enough_memory_to_recover() {
     let Some(cgroup) = Cgroup::create("killed", MEMORY_BYTES) else {
-        return common::left_out("the right to create a cgroup with a limit on memory");
+        return common::left_out("permission to create a cgroup with a memory limit");
     };
     let mut server = Server::start_with(|command| cgroup.add(command));
     let mut keys = 0;

@@ -1,4 +1,4 @@
-//! Start, refusal to start, and stop, as an operator or a script sees them: exit codes, messages,
+//! Startup, startup failures and shutdown as an operator or script sees them: exit codes, messages,
 //! signals, and the data after a restart.
 
 mod common;
@@ -20,7 +20,7 @@ use common::{Http, Place, Process, Server, free_port};
 /// Runs a command. It must fail and print all of `parts`.
 fn refuses(command: &mut Command, parts: &[&str]) -> String {
     let (status, text) = Process::spawn(command).end();
-    assert!(status.code().is_some_and(|code| code != 0), "ended with {status}:\n{text}");
+    assert!(status.code().is_some_and(|code| code != 0), "exited with {status}:\n{text}");
     let low = text.to_lowercase();
     for part in parts {
         assert!(low.contains(&part.to_lowercase()), "no {part:?} in:\n{text}");
@@ -36,11 +36,12 @@ fn a_taken_port_is_reported() {
     refuses(&mut place.command(), &["address already in use", &place.client.to_string()]);
 }
 
-/// Both ends of a terminal: our end reads what a process writes to the other end.
+/// Opens a pseudoterminal. The first end reads what a process writes to the second.
 fn terminal() -> (File, OwnedFd) {
     let (mut ours, mut theirs) = (-1, -1);
     let none = std::ptr::null_mut();
-    // SAFETY: the call writes two descriptors, which nobody else has, and takes no name or settings.
+    // SAFETY: the call writes two new descriptors that nothing else owns. The name and settings
+    // arguments may be null.
     unsafe {
         assert_eq!(
             libc::openpty(&raw mut ours, &raw mut theirs, none, none.cast(), none.cast()),
@@ -61,11 +62,11 @@ fn a_terminal_shows_plain_lines() {
     let mut command = place.command();
     command.args(["--listen-client-urls", &open]).stderr(Stdio::from(stderr));
     let mut child = command.spawn().expect("the server's binary starts");
-    // The command holds the other end of the terminal too, so the reader would wait for it.
+    // The command also holds the terminal open, which would keep the reader from seeing EOF.
     drop(command);
     let mut text = String::new();
     for line in BufReader::new(output).lines() {
-        // On Linux, reading from a terminal that nobody writes to fails.
+        // On Linux, reading fails once the other end is closed.
         let Ok(line) = line else { break };
         text.push_str(&line);
         text.push('\n');
@@ -74,7 +75,7 @@ fn a_terminal_shows_plain_lines() {
         }
     }
     child.kill().expect("it runs");
-    child.wait().expect("it ends");
+    child.wait().expect("it exits");
     assert!(text.starts_with("cored "), "{text}");
     let data = place.data().display().to_string();
     for part in [&open, &data, "2 GiB", "coredctl", "warning: anyone who can reach"] {
@@ -142,8 +143,8 @@ fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
     if common::stand_in() {
         return;
     }
-    // The server is killed, so that all data is in the logs. With each number of cores, lanes use
-    // other logs.
+    // Kill the server, so that all data is in the logs. The mapping of lanes to logs depends on the
+    // number of cores.
     let mut server = Server::start_with(|command| {
         command.args(["--lanes", "3"]);
     });
@@ -174,7 +175,7 @@ fn an_unknown_flag_gets_the_usual_error() {
 }
 
 #[test]
-fn version_and_help_end_well() {
+fn version_and_help_exit_successfully() {
     for (flag, part) in [("--version", "etcd Version: 3.7.3"), ("--help", "--listen-client-urls")] {
         let (status, text) = Process::spawn(Command::new(common::binary()).arg(flag)).end();
         assert!(status.success() && text.contains(part), "{flag}: {status}\n{text}");
@@ -182,7 +183,7 @@ fn version_and_help_end_well() {
 }
 
 #[test]
-fn bad_values_are_refused() {
+fn invalid_flag_values_are_rejected() {
     for args in [
         ["--listen-client-urls", "nonsense"],
         ["--listen-client-urls", "http://127.0.0.1"],
@@ -194,7 +195,7 @@ fn bad_values_are_refused() {
 }
 
 #[test]
-fn a_signal_stops_it_cleanly_under_load() {
+fn a_signal_stops_the_server_cleanly_under_load() {
     for signal in [libc::SIGTERM, libc::SIGINT] {
         let mut server = Server::start();
         let port = server.place.client;
@@ -234,17 +235,17 @@ fn a_signal_stops_it_cleanly_under_load() {
 }
 
 #[test]
-fn a_signal_ends_a_start_that_waits_for_the_disk() {
+fn a_signal_interrupts_a_startup_that_waits_for_the_disk() {
     if common::stand_in() {
         return;
     }
     let mut server = Server::start();
     server.put("k", "v");
     server.process.kill();
-    // The kernel keeps these locks until the writes of the killed process have ended.
+    // Simulate the kernel, which holds these locks until a killed process's writes complete.
     let logs = std::fs::read_dir(server.place.member().join("wal")).expect("the logs").flatten();
     let held: Vec<_> = logs.map(|log| File::open(log.path()).expect("a segment")).collect();
-    held.iter().for_each(|log| log.lock().expect("its process has ended"));
+    held.iter().for_each(|log| log.lock().expect("its process has exited"));
     for signal in [libc::SIGTERM, libc::SIGINT] {
         let mut process = Process::spawn(&mut server.place.command());
         let waits = process.output.wait_for("the writes of a killed process", 0);
@@ -258,14 +259,14 @@ fn a_signal_ends_a_start_that_waits_for_the_disk() {
     assert_eq!(server.get("k").as_deref(), Some("v"));
 }
 
-/// cored ends with exit code 0, etcd is ended by the signal.
+/// cored exits with code 0, whereas etcd is terminated by the signal.
 fn stopped_by(status: std::process::ExitStatus, signal: i32) -> bool {
     use std::os::unix::process::ExitStatusExt;
     status.success() || (common::stand_in() && status.signal() == Some(signal))
 }
 
 #[test]
-fn idle_connections_and_watches_do_not_hold_up_the_end() {
+fn idle_connections_and_watches_do_not_delay_shutdown() {
     if common::stand_in() {
         return; // etcd waits for the gateway's watches for as long as they last.
     }
@@ -349,21 +350,21 @@ fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
     assert!(status.success() && !text.contains("made a checkpoint"), "{status}:\n{text}");
 }
 
-/// The server must answer again at once after pauses of 300 ms, as virtual machines have them.
-/// `CORED_STOPS` is the number of pauses (150 find a scheduler that sleeps although tasks can run),
-/// `CORED_STOP_GAP_MS` the maximum time without an answer after a pause. The goal is 100 ms. The
-/// limit is much higher, since on a shared disk a single write can take most of a second.
+/// The server must respond promptly after 300 ms pauses, such as virtual machines experience.
+/// `CORED_STOPS` sets the number of pauses (150 catch a scheduler that sleeps with runnable tasks),
+/// and `CORED_STOP_GAP_MS` the longest allowed delay after one. The goal is 100 ms, but the default
+/// is much higher because a single write to a shared disk can take most of a second.
 #[test]
-fn it_continues_after_being_paused() {
+fn the_server_responds_promptly_after_a_pause() {
     let stops = common::count("CORED_STOPS", 10);
     let gap_max = Duration::from_millis(common::count("CORED_STOP_GAP_MS", 2000) as u64);
     // Two servers, with and without io_uring.
     let worst = [stops.div_ceil(2), stops / 2].map(silence_after_stops);
-    println!("{stops} pauses; the longest time without an answer after one was {worst:?}");
-    assert!(worst.iter().all(|worst| *worst <= gap_max), "no answer for {worst:?} after a pause");
+    println!("{stops} pauses; the longest time without a response after one was {worst:?}");
+    assert!(worst.iter().all(|worst| *worst <= gap_max), "no response for {worst:?} after a pause");
 }
 
-/// Starts a server and pauses it `stops` times. Returns the longest time without an answer after a
+/// Starts a server and pauses it `stops` times. Returns the longest wait for a response after a
 /// pause.
 fn silence_after_stops(stops: usize) -> Duration {
     let server = Server::start();
@@ -377,7 +378,7 @@ fn silence_after_stops(stops: usize) -> Duration {
                 let mut answers = Vec::new();
                 while !over.load(Ordering::Relaxed) {
                     http.put(&format!("stops/{writer}"), "v")
-                        .expect("an answer")
+                        .expect("a response")
                         .expect("accepted");
                     answers.push(started.elapsed());
                 }
@@ -399,7 +400,8 @@ fn silence_after_stops(stops: usize) -> Duration {
     for writer in writers {
         let answers = writer.join().expect("a writer");
         for resumed in &resumed {
-            let first = answers.iter().find(|at| *at > resumed).expect("answers until the end");
+            let first =
+                answers.iter().find(|at| *at > resumed).expect("a response after each pause");
             worst = worst.max(*first - *resumed);
         }
     }

@@ -1,6 +1,5 @@
-//! TLS as clients see it: which clients are accepted, certificates that change while the server
-//! runs, and several kinds of URLs. Slow handshakes are tested in `src/front`, with shorter
-//! timeouts.
+//! Client-facing TLS: which clients are accepted, reloading certificates at run time, and the
+//! different URL schemes. Slow handshakes are tested in `src/front`, with shorter timeouts.
 
 mod common;
 
@@ -36,7 +35,7 @@ fn flag(name: &str, path: &Path) -> String {
     format!("--{name}={}", path.display())
 }
 
-/// Whether the server answers a client that sends these first bytes.
+/// Whether the server responds to a client that sends these first bytes.
 fn answers(port: u16, client: &Arc<ClientConfig>, first: &[u8]) -> bool {
     let mut connection = connect(port, client);
     let read = connection.write_all(first).and_then(|()| connection.read(&mut [0; 16]));
@@ -50,8 +49,7 @@ fn only_clients_with_a_valid_certificate_are_accepted() {
     let authority = Authority::new(&directory, "authority");
     let other = Authority::new(&directory, "other");
     let own = authority.issue("server");
-    // Separate ports. GHSA-3wh4-j44w-pg92: the gRPC port did not check the list of revoked
-    // certificates.
+    // Separate ports, for GHSA-3wh4-j44w-pg92: the gRPC port did not check the CRL.
     let (grpc, http, monitoring) = (place.client, free_port(), free_port());
     let _server = start(
         place,
@@ -102,7 +100,7 @@ impl Drop for Ends<'_> {
 }
 
 #[test]
-fn files_that_change_are_read_again_under_load() {
+fn changed_certificates_are_reloaded_under_load() {
     let place = Place::new();
     let directory = place.directory.path().to_owned();
     let authority = Authority::new(&directory, "authority");
@@ -136,7 +134,7 @@ fn files_that_change_are_read_again_under_load() {
             }
             Ok(())
         });
-        let ends = Ends(&stop);
+        let stop_guard = Ends(&stop);
         let more_rounds = || {
             let enough = rounds.load(Ordering::SeqCst) + 10;
             while rounds.load(Ordering::SeqCst) < enough && !load.is_finished() {
@@ -149,7 +147,7 @@ fn files_that_change_are_read_again_under_load() {
         };
         // A new client without a session sees the current certificate.
         let shown = || {
-            let connection = see(&authority.client(Some(&mine))).expect("let in");
+            let connection = see(&authority.client(Some(&mine))).expect("accepted");
             connection.conn.peer_certificates().expect("after the handshake")[0].to_vec()
         };
         let old = shown();
@@ -167,20 +165,20 @@ fn files_that_change_are_read_again_under_load() {
         // A client that resumes its session does not send its certificate again, but the server
         // still checks it.
         let mine = authority.client(Some(&mine));
-        see(&mine).expect("let in");
-        let resumed = see(&mine).expect("let in");
+        see(&mine).expect("accepted");
+        let resumed = see(&mine).expect("accepted");
         assert_eq!(resumed.conn.handshake_kind(), Some(HandshakeKind::Resumed));
         authority.revoke(&[1]);
         assert!(see(&mine).is_err(), "it was revoked");
         more_rounds();
-        drop(ends);
-        load.join().expect("no panic").expect("every request is answered");
+        drop(stop_guard);
+        load.join().expect("no panic").expect("every request succeeds");
     });
 }
 
-/// An archiver, a mirror and a follower run longer than their certificates are valid.
+/// Archivers, mirrors and standbys run for longer than their certificates are valid.
 #[test]
-fn a_client_that_connects_again_uses_the_new_certificates() {
+fn a_reconnecting_client_uses_renewed_certificates() {
     let place = Place::new();
     let directory = place.directory.path().to_owned();
     // The new files have the same names.
@@ -217,7 +215,7 @@ fn urls_of_all_kinds_are_served_side_by_side() {
     let place = Place::new();
     let directory = place.directory.path().to_owned();
     let (plain, secure) = (directory.join("plain.sock"), directory.join("secure.sock"));
-    // A socket file that a killed process has left must not prevent the start.
+    // A stale socket file from a killed process must not prevent startup.
     drop(std::os::unix::net::UnixDatagram::bind(&plain).expect("free"));
     let port = free_port();
     let urls = format!(
@@ -236,14 +234,14 @@ fn urls_of_all_kinds_are_served_side_by_side() {
     let mut local = UnixStream::connect(&plain).expect("it listens");
     local.write_all(HTTP1).expect("sent");
     let mut answer = [0; 15];
-    local.read_exact(&mut answer).expect("an answer");
+    local.read_exact(&mut answer).expect("a response");
     assert_eq!(&answer, b"HTTP/1.1 200 OK");
     let name = "localhost".try_into().expect("a name");
     let secured = rustls::ClientConnection::new(client, name).expect("a client");
     let local = UnixStream::connect(&secure).expect("it listens");
     let mut local = rustls::StreamOwned::new(secured, local);
     local.write_all(HTTP1).expect("sent");
-    local.read_exact(&mut answer).expect("an answer");
+    local.read_exact(&mut answer).expect("a response");
     assert_eq!(&answer, b"HTTP/1.1 200 OK");
 
     assert!(server.stop().0.success());
@@ -260,7 +258,7 @@ fn shell(directory: &Path, line: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// An authority and a client, created by `openssl`. The client's certificate has version 1.
+/// A CA and two clients, created by `openssl`. Alice's certificate is X.509 version 1.
 const CERTIFICATES: &str = "
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 9 -subj /CN=authority -keyout ca.key -out ca.crt
 openssl req -newkey rsa:2048 -nodes -subj /CN=alice -keyout alice.key -out alice.csr

@@ -1,7 +1,7 @@
-//! Three members under load are replaced one after the other by the next release, and back again.
+//! A rolling upgrade of three members under load to the next release, followed by a downgrade.
 //!
-//! The next release is this one with the feature `next-release`: it has a record, a message and a checkpoint with other
-//! fields. It has to be built first:
+//! The "next release" is this one built with the `next-release` feature, which changes the fields
+//! of a record, a message and the checkpoint. Build it first:
 //!
 //! ```text
 //! cargo build --workspace --features next-release --bin cored-next
@@ -19,8 +19,9 @@ use common::writers::Writers;
 use common::{PATIENCE, READY, binary};
 use serde_json::{Value, json};
 
-/// The longest time without an acknowledged write while a member is replaced: less than an election timeout, because a
-/// leader that stops transfers its leadership. It takes about 0.1 s, but the machine may be busy.
+/// The longest acceptable gap between writes while a member is replaced. It is below the election
+/// timeout because a stopping leader transfers leadership. It takes about 0.1 s, but the machine
+/// may be busy.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 const ELECTION_TIMEOUT: &str = "--election-timeout=5000";
 
@@ -58,11 +59,12 @@ fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
 
 #[test]
 #[ignore = "it needs another build"]
-fn a_cluster_changes_its_release_while_clients_write() {
+fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     let (old, next) = (binary(), next_release());
     let mut cluster = Cluster::start_with("http", |_| vec![ELECTION_TIMEOUT.to_owned()]);
     (0..3).for_each(|at| grant(&cluster, at));
-    // These clients get no errors, as etcd's own, and check what they read. The writers measure pauses.
+    // Like etcd's own clients, these must see no errors, and they verify what they read. The
+    // writers measure pauses.
     let work = Workload::start(cluster.ports(), PATIENCE);
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
@@ -81,7 +83,7 @@ fn a_cluster_changes_its_release_while_clients_write() {
     (0..3).for_each(|at| grant(&cluster, at));
     writers.wait_for(200);
 
-    // The older release refuses the directory, and changes nothing.
+    // The older release rejects the directory without modifying it.
     cluster.members[2].process.signal(libc::SIGTERM);
     assert!(cluster.members[2].process.end().0.success());
     cluster.members[2].place.binary = old.clone();
@@ -102,7 +104,7 @@ fn a_cluster_changes_its_release_while_clients_write() {
         replace(&mut cluster, at, old.clone());
         writers.wait_for(100);
     }
-    wait_until("the downgrade has ended", || {
+    wait_until("the downgrade has finished", || {
         (0..3).all(|at| cluster.status(at)["downgradeInfo"]["enabled"] != true)
     });
     let (longest, _) = writers.measured();

@@ -1,4 +1,4 @@
-//! A server under attack, and another client that must not notice it.
+//! A server under attack, with a well-behaved client that must be unaffected.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -16,7 +16,7 @@ use super::{Http, Server, stand_in};
 
 pub const MIB: u64 = 1 << 20;
 
-/// A server and a client that uses it normally.
+/// A server, a well-behaved client, and the server's baseline memory use.
 pub struct Attack {
     pub server: Server,
     pub other_client: Http,
@@ -28,13 +28,13 @@ impl Attack {
         Attack::on(Server::start())
     }
 
-    /// An attack on this server, which was just started.
+    /// Uses a freshly started server.
     pub fn on(server: Server) -> Attack {
         let mut other_client = server.http();
         for i in 0..200 {
             other_client
                 .put(&format!("other/{}", i % 10), "x")
-                .expect("answered")
+                .expect("a response")
                 .expect("accepted");
         }
         let memory_bytes = server.memory_bytes();
@@ -50,9 +50,9 @@ impl Attack {
         let put = self.other_client.put("other/k", what);
         let put = put.unwrap_or_else(|e| panic!("{what}: another client lost its connection: {e}"));
         put.unwrap_or_else(|refusal| {
-            panic!("{what}: the put of another client was refused: {refusal}")
+            panic!("{what}: another client's put was rejected: {refusal}")
         });
-        assert_eq!(self.other_client.get("other/k").expect("answered").as_deref(), Some(what));
+        assert_eq!(self.other_client.get("other/k").expect("a response").as_deref(), Some(what));
         self.server.assert_serves();
     }
 
@@ -61,8 +61,7 @@ impl Attack {
         self.check(self.server.memory_bytes(), bytes, what);
     }
 
-    /// Checks that the server's memory has never been more than `bytes` larger than at the start of
-    /// the test.
+    /// Checks that the server's peak memory exceeded the baseline by less than `bytes`.
     pub fn assert_never_grew_by(&self, bytes: u64, what: &str) {
         self.check(self.server.peak_memory_bytes(), bytes, what);
     }
@@ -70,12 +69,13 @@ impl Attack {
     fn check(&self, now: u64, bytes: u64, what: &str) {
         let grown = now.saturating_sub(self.memory_bytes);
         println!("{what}: grew by {} KiB to {} MiB", grown >> 10, now / MIB);
-        // The memory of a server with a garbage collector does not show whether it is bounded.
+        // Skip the check for etcd: with a garbage collector, memory use says little about
+        // boundedness.
         assert!(grown < bytes || stand_in(), "{what}: memory grew by {} MiB", grown / MIB);
     }
 
-    /// Runs `what` while another client writes and reads one key after the other, on one
-    /// connection. Also returns how often that succeeded.
+    /// Runs `what` while another client repeatedly writes and reads a key on one connection. Also
+    /// returns how many rounds that client completed.
     pub fn with_other_client<T>(&self, name: &str, what: impl FnOnce() -> T) -> (T, usize) {
         let over = Arc::new(AtomicBool::new(false));
         let (port, until) = (self.port(), Arc::clone(&over));
@@ -83,8 +83,8 @@ impl Attack {
             let (mut http, mut took) = (Http::connect(port), Vec::new());
             while !until.load(Ordering::Relaxed) {
                 let (value, began) = (took.len().to_string(), Instant::now());
-                http.put("other/n", &value).expect("answered").expect("accepted");
-                assert_eq!(http.get("other/n").expect("answered"), Some(value));
+                http.put("other/n", &value).expect("a response").expect("accepted");
+                assert_eq!(http.get("other/n").expect("a response"), Some(value));
                 took.push(began.elapsed());
             }
             took
@@ -94,16 +94,16 @@ impl Attack {
         let mut took = user.join().expect("the other client was not served");
         took.sort();
         let at = |share: usize| took.get(took.len() * share / 100);
-        let (times, half, most, last) = (took.len(), at(50), at(99), took.last());
+        let (times, p50, p99, last) = (took.len(), at(50), at(99), took.last());
         println!(
-            "{name}: another client, {times} puts and gets: p50 {half:?}, p99 {most:?}, max {last:?}"
+            "{name}: another client, {times} puts and gets: p50 {p50:?}, p99 {p99:?}, max {last:?}"
         );
         (outcome, times)
     }
 }
 
-/// An HTTP/2 client that opens watch streams, each with some watchers of all keys from revision 1 on, and never reads.
-/// The server may send as much as it likes.
+/// An HTTP/2 client that opens watch streams and never reads. Each watcher covers all keys from
+/// revision 1, and flow control does not limit the server.
 pub struct UnreadWatches {
     socket: TcpStream,
     next_stream: u32,
@@ -116,12 +116,13 @@ impl UnreadWatches {
         // The largest windows for a stream (setting 4) and for the connection.
         hello.extend(http2_frame(4, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]));
         hello.extend(http2_frame(8, 0, 0, &0x7fff_0000_u32.to_be_bytes()));
-        socket.write_all(&hello).expect("taken");
+        socket.write_all(&hello).expect("sent");
         UnreadWatches { socket, next_stream: 1 }
     }
 
     pub fn open(&mut self, streams: usize, watchers: usize) {
-        // `:method POST`, `:scheme http`, then `:path`, `:authority`, `content-type` and `te` as literals.
+        // `:method POST`, `:scheme http`, then `:path`, `:authority`, `content-type` and `te` as
+        // literals.
         let mut head = b"\x83\x86\x04\x19/etcdserverpb.Watch/Watch\x01\x01x".to_vec();
         head.extend(b"\x0f\x10\x10application/grpc\0\x02te\x08trailers");
         let all = pb::WatchCreateRequest {
@@ -138,24 +139,25 @@ impl UnreadWatches {
                 frames.extend(http2_frame(0, 0, self.next_stream, &create));
             }
             self.next_stream += 2;
-            self.socket.write_all(&frames).expect("taken");
+            self.socket.write_all(&frames).expect("sent");
         }
     }
 }
 
-/// Sends calls that are refused, with a long head that costs a few bytes, until the server takes no more. Reads nothing.
+/// Floods the server with invalid calls whose large header is only a few bytes once
+/// HPACK-compressed, until it stops reading. Never reads a response.
 pub fn refused_calls(server: &Server) -> TcpStream {
     let mut socket = server.socket();
     socket.set_write_timeout(Some(Duration::from_secs(1))).expect("a socket");
     let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     frames.extend(http2_frame(4, 0, 0, &[]));
-    // `content-type`, with 3,800 bytes, enters the table as its newest field, 62.
+    // A 3,800-byte `content-type` enters the HPACK dynamic table at index 62.
     let head = [b"\x83\x86\x84\x5f\x7f\xd9\x1capplication/grpc+", &[b'x'; 3800 - 17][..]].concat();
     frames.extend(http2_frame(1, 5, 1, &head));
     for stream in (3..1_000_000).step_by(2) {
         frames.extend(http2_frame(1, 5, stream, b"\x83\x86\x84\xbe"));
     }
-    assert!(socket.write_all(&frames).is_err(), "the server does not answer for ever");
+    assert!(socket.write_all(&frames).is_err(), "the server must eventually stop reading");
     socket
 }
 

@@ -20,7 +20,7 @@ use super::http::socket;
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
-    /// Its own certificate.
+    /// The CA certificate.
     pub file: PathBuf,
 }
 
@@ -36,7 +36,7 @@ impl Authority {
         Authority { issuer, directory: directory.to_owned(), file }
     }
 
-    /// Signs a certificate for `name`, which is its common name and its host.
+    /// Issues a certificate with `name` as its common name and as a host name.
     pub fn issue(&self, name: &str) -> Pair {
         self.issue_with(name, |_| ())
     }
@@ -56,7 +56,7 @@ impl Authority {
         pair
     }
 
-    /// Writes the list of revoked certificates, which contains these serial numbers.
+    /// Writes a CRL that revokes these serial numbers.
     pub fn revoke(&self, serials: &[u64]) -> PathBuf {
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -73,7 +73,7 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let file = self.directory.join("revoked.crl");
-        // etcd accepts only this format.
+        // etcd accepts only DER.
         fs::write(&file, params.signed_by(&self.issuer).unwrap().der()).unwrap();
         file
     }
@@ -84,7 +84,7 @@ impl Authority {
     }
 }
 
-/// A connection with TLS. The handshake happens with the first read or write.
+/// A TLS connection. The handshake happens on the first read or write.
 pub type Secure = StreamOwned<ClientConnection, std::net::TcpStream>;
 
 pub fn connect(port: u16, client: &Arc<ClientConfig>) -> Secure {
@@ -92,7 +92,7 @@ pub fn connect(port: u16, client: &Arc<ClientConfig>) -> Secure {
     StreamOwned::new(ClientConnection::new(Arc::clone(client), name).unwrap(), socket(port))
 }
 
-/// Sends a request on an open connection. Returns the first line of the answer.
+/// Sends a GET on an open connection and returns the status line.
 pub fn ask(connection: &mut Secure, path: &str) -> io::Result<String> {
     write!(connection, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
     let mut answer = Vec::new();

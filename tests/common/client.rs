@@ -1,6 +1,6 @@
-//! A gRPC client that knows all members, one request at a time. Like etcd's own client, it repeats a
-//! request at another member if it was certainly not processed: the member refuses the connection,
-//! or has announced with GOAWAY that it takes no more requests.
+//! A blocking gRPC client that knows all members. Like etcd's client, it retries a request on
+//! another member if it was definitely not processed: the connection was refused, or a GOAWAY
+//! excluded the request.
 
 use std::time::{Duration, Instant};
 
@@ -12,38 +12,38 @@ use tokio::time::{sleep, timeout_at};
 
 use super::grpc::{self, Request, exchange_on};
 
-/// Time between two rounds in which no member accepts a connection.
+/// The backoff after a round in which no member accepted a connection.
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub struct Client {
     runtime: Runtime,
     ports: Vec<u16>,
-    /// The member that is used now.
+    /// The current member.
     at: usize,
     connection: Option<h2::client::SendRequest<Bytes>>,
-    /// How long a request may take.
+    /// The request timeout.
     patience: Duration,
     /// Whether to send `hasleader`, as etcd's client does for `WithRequireLeader`.
     requires_leader: bool,
 }
 
-/// Why a request has no answer.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The server has returned this code and text.
+    /// The server returned this gRPC code and message.
     Status(i32, String),
-    /// The connection broke, or the time was over.
+    /// The connection broke or the request timed out.
     Broken(String),
 }
 
 impl Client {
-    /// A client that begins with member `at`.
+    /// A client that starts with member `at`.
     pub fn new(ports: Vec<u16>, at: usize, patience: Duration) -> Client {
         let (runtime, requires_leader) = (grpc::runtime(), false);
         Client { runtime, ports, at, connection: None, patience, requires_leader }
     }
 
-    /// A client of one member only.
+    /// A client for a single member.
     pub fn of(port: u16, patience: Duration) -> Client {
         Client::new(vec![port], 0, patience)
     }
@@ -81,11 +81,11 @@ impl Client {
                     }
                 }
             };
-            let late = || Failure::Broken(format!("no answer in {patience:?}"));
+            let late = || Failure::Broken(format!("no response in {patience:?}"));
             timeout_at(deadline, work).await.unwrap_or_else(|_| Err(late()))
         });
         let answer = result.and_then(|reply| match reply.code {
-            0 => Ok(A::decode(reply.messages[0].clone()).expect("an answer of this kind")),
+            0 => Ok(A::decode(reply.messages[0].clone()).expect("a response of this type")),
             code => Err(Failure::Status(code, reply.text)),
         });
         if answer.is_err() {
@@ -114,20 +114,20 @@ async fn exchange(
     let Ok(ready) = open.clone().ready().await else { return Outcome::NotProcessed };
     match exchange_on(ready, port, request).await {
         Ok(reply) => Outcome::Answered(reply),
-        // The number of the last processed stream was below this one.
+        // The GOAWAY's last stream ID was below this request's.
         Err(error) if error.is_remote() && error.is_go_away() => Outcome::NotProcessed,
         Err(error) if error.reason() == Some(h2::Reason::REFUSED_STREAM) => Outcome::NotProcessed,
         Err(error) => Outcome::Broken(error.to_string()),
     }
 }
 
-/// A connection, driven by a task, or `None` if the member refuses it.
+/// Connects and spawns the task that drives the connection. Returns `None` if the connection fails.
 async fn connect(port: u16) -> Option<h2::client::SendRequest<Bytes>> {
     let socket = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
     socket.set_nodelay(true).expect("a socket has options");
     let (send, connection) = h2::client::handshake(socket).await.ok()?;
     tokio::spawn(async move {
-        // The requests of the connection report its end.
+        // Connection errors surface through its requests.
         let _ = connection.await;
     });
     Some(send)

@@ -11,10 +11,10 @@ use super::{Http, PATIENCE, Place, Process, READY};
 
 pub struct Member {
     pub place: Place,
-    /// More of them than those that all members have.
+    /// Flags in addition to those common to all members.
     flags: Vec<String>,
     pub process: Process,
-    /// What the processes before this one have printed.
+    /// The output of this member's previous processes.
     before: String,
 }
 
@@ -30,16 +30,16 @@ impl Cluster {
         Cluster::start_with("http", |_| Vec::new())
     }
 
-    /// The same with an existing directory for the first member, and with more flags for it.
+    /// Like [`Cluster::start`], with an existing directory and extra flags for the first member.
     pub fn start_in(place: Place, flags: &[&str]) -> Cluster {
         let places = vec![place, Place::new(), Place::new()];
         let peers = places.iter().map(|place| place.peer).collect();
         let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let of_member = |at| if at == 0 { flags.clone() } else { Vec::new() };
-        Cluster::launch(places, peers, "http", of_member)
+        let member_flags = |at| if at == 0 { flags.clone() } else { Vec::new() };
+        Cluster::launch(places, peers, "http", member_flags)
     }
 
-    /// The same with URLs of this scheme between the members, and with more flags for each.
+    /// Like [`Cluster::start`], with this peer URL scheme and extra flags for each member.
     pub fn start_with(scheme: &str, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
         let places: Vec<Place> = (0..3).map(|_| Place::new()).collect();
         let peers = places.iter().map(|place| place.peer).collect();
@@ -87,7 +87,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts one member that is a cluster alone.
+    /// Starts a single-member cluster.
     pub fn alone() -> Cluster {
         let place = Place::new();
         let list = format!("m0=http://127.0.0.1:{}", place.peer);
@@ -98,26 +98,27 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a member again that has ended.
+    /// Restarts a member that has exited.
     pub fn start_again(&mut self, at: usize) {
         self.start_again_with(at, |_| ());
     }
 
-    /// The same with a changed command.
+    /// Like [`Cluster::start_again`], with a modified command.
     pub fn start_again_with(&mut self, at: usize, change: impl FnOnce(&mut Command)) {
         let Member { place, flags, process, before } = &mut self.members[at];
         *before += &process.output.text();
         *process = launch(place, at, &self.list, flags, change);
     }
 
-    /// Adds a member through another one, starts it, and waits until it serves. Returns its number in the cluster.
+    /// Adds a member via member `through`, starts it, and waits until it is ready. Returns its
+    /// member ID.
     pub fn grow(&mut self, through: usize, is_learner: bool) -> Value {
         let id = self.join(through, is_learner);
         self.wait_ready(self.members.len() - 1);
         id
     }
 
-    /// The same without waiting.
+    /// Like [`Cluster::grow`], without waiting.
     pub fn join(&mut self, through: usize, is_learner: bool) -> Value {
         let (place, at) = (Place::new(), self.members.len());
         let url = format!("http://127.0.0.1:{}", place.peer);
@@ -148,7 +149,7 @@ impl Cluster {
     }
 
     pub fn call(&self, at: usize, path: &str, body: &Value) -> (u16, Value) {
-        Http::connect(self.members[at].place.client).call(path, body).expect("an answer")
+        Http::connect(self.members[at].place.client).call(path, body).expect("a response")
     }
 
     pub fn status(&self, at: usize) -> Value {
@@ -159,10 +160,10 @@ impl Cluster {
 
     pub fn id(&self, at: usize) -> u64 {
         let id = &self.status(at)["header"]["member_id"];
-        id.as_str().and_then(|id| id.parse().ok()).expect("the id of a member")
+        id.as_str().and_then(|id| id.parse().ok()).expect("a member ID")
     }
 
-    /// Waits until one of these members leads and all of them report it. Returns its number.
+    /// Waits until one of these members is the leader and all of them agree. Returns its index.
     pub fn leader(&self, of: &[usize]) -> usize {
         let mut found = None;
         wait_until("the members agree on a leader", || {
@@ -174,12 +175,12 @@ impl Cluster {
         of[found.expect("just found")]
     }
 
-    /// Waits until all members have the same data at the newest revision.
+    /// Waits until all members have the same data at the latest revision.
     pub fn wait_equal(&self) {
         self.wait_equal_among(&(0..self.members.len()).collect::<Vec<_>>());
     }
 
-    /// The same for some of them.
+    /// Like [`Cluster::wait_equal`], for a subset of the members.
     pub fn wait_equal_among(&self, members: &[usize]) {
         let hash = |at, revision: i64| {
             let body = json!({ "revision": revision.to_string() });
@@ -214,7 +215,7 @@ fn launch(
     change: impl FnOnce(&mut Command),
 ) -> Process {
     let mut command = place.command();
-    // The later flag counts.
+    // The last occurrence of a flag wins.
     command.args(["--name", &format!("m{at}"), "--initial-cluster", list]);
     if !super::stand_in() {
         command.args(["--cores", "1"]);
@@ -227,7 +228,7 @@ fn launch(
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
-        assert!(Instant::now() < deadline, "it takes too long until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

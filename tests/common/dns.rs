@@ -1,12 +1,12 @@
-//! A nameserver that knows the services of a test.
+//! A minimal DNS server for SRV discovery tests.
 
 use std::net::{SocketAddr, UdpSocket};
 
 use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, RCODE, ResourceRecord};
 
-/// Starts a nameserver with SRV records: the names of services, and their ports on this machine. It runs until the test
-/// process ends.
+/// Starts a nameserver with SRV records that map service names to local ports. It runs until the
+/// test process exits.
 pub fn nameserver(services: Vec<(&'static str, Vec<u16>)>) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
     let address = socket.local_addr().expect("an address");
@@ -14,14 +14,14 @@ pub fn nameserver(services: Vec<(&'static str, Vec<u16>)>) -> SocketAddr {
         let mut query = [0; 512];
         while let Ok((len, from)) = socket.recv_from(&mut query) {
             let query = Packet::parse(&query[..len]).expect("a query");
-            let asked = &query.questions[0].qname;
+            let queried = &query.questions[0].qname;
             let mut reply = Packet::new_reply(query.id());
             reply.set_flags(PacketFlag::RESPONSE);
-            match services.iter().find(|(name, _)| *name == asked.to_string()) {
+            match services.iter().find(|(name, _)| *name == queried.to_string()) {
                 Some((_, ports)) => reply.answers.extend(ports.iter().map(|&port| {
                     let target = Name::new_unchecked("localhost");
                     let data = RData::SRV(SRV { priority: 1, weight: 1, port, target });
-                    ResourceRecord::new(asked.clone(), CLASS::IN, 1, data)
+                    ResourceRecord::new(queried.clone(), CLASS::IN, 1, data)
                 })),
                 None => *reply.rcode_mut() = RCODE::NameError,
             }

@@ -1,8 +1,9 @@
-//! A disk that fails, hangs, is slow or is full, for one process and without root.
+//! Disk fault injection for a single process, without root: errors, stalls, slowness and a full
+//! disk.
 //!
-//! The kernel asks this process about each system call with which the server writes its logs or
-//! allocates space (seccomp user notification). The answer is to carry the call out, or an error.
-//! The kernel does not ask about the single operations of io_uring, so the server must run without it, except for
+//! Seccomp user notification lets this process intercept each system call with which the server
+//! writes its logs or allocates space, and either allow it or fail it. Individual io_uring
+//! operations cannot be intercepted, so the server must run without io_uring, except for
 //! [`Health::Busy`].
 
 use std::io;
@@ -25,20 +26,20 @@ use super::refuse::{NUMBER, instruction};
 #[repr(u8)]
 pub enum Health {
     Sound,
-    /// No file gets more space (ENOSPC) while the server keeps its reserve. Space that was allocated
-    /// before can be written.
+    /// Allocating space fails with ENOSPC as long as the server's reserve file exists. Already
+    /// allocated space can be written.
     Full,
     /// Every write fails (EIO).
     Broken,
-    /// No write ends until the health changes.
+    /// Writes block until the health changes.
     Hanging,
     /// Every write takes [`SLOW`] longer.
     Slow,
-    /// The kernel has no memory for every second submission to io_uring (EAGAIN).
+    /// Every second io_uring submission fails with EAGAIN, as if the kernel were out of memory.
     Busy,
 }
 
-/// As a disk that makes three writes in a second.
+/// The latency of a disk that manages three writes per second.
 pub const SLOW: Duration = Duration::from_millis(330);
 
 const CALLS: [libc::c_long; 6] = [
@@ -50,7 +51,7 @@ const CALLS: [libc::c_long; 6] = [
     libc::SYS_io_uring_enter,
 ];
 
-/// The disk of one process.
+/// A handle that controls one process's disk faults.
 #[derive(Clone)]
 pub struct Disk {
     health: Arc<AtomicU8>,
@@ -59,7 +60,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Changes the command, so that the disk with this data directory can fail. It is sound at first.
+    /// Sets up `command` so that faults can be injected into the disk with this data directory. It
+    /// starts out healthy.
     pub fn of(command: &mut Command, data: &Path) -> Disk {
         let (near, far) = UnixDatagram::pair().expect("a pair of sockets");
         let mut filter = vec![instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, NUMBER)];
@@ -71,7 +73,8 @@ impl Disk {
         let install = move || {
             let len = filter.len() as u16;
             let program = sock_fprog { len, filter: filter.as_ptr().cast_mut() };
-            // SAFETY: the kernel reads the program, which outlives the calls; all other arguments are numbers.
+            // SAFETY: the kernel only reads the filter, which outlives the calls. All other
+            // arguments are integers.
             let listener = unsafe {
                 if libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) != 0 {
                     return Err(io::Error::last_os_error());
@@ -90,8 +93,8 @@ impl Disk {
         unsafe { command.env("CORED_IO", "threads").pre_exec(install) };
         let health = Arc::new(AtomicU8::new(Health::Sound as u8));
         let disk = Disk { health, reserve: data.join("member/reserve") };
-        let answering = disk.clone();
-        thread::spawn(move || answering.answer_all(&take(&near).expect("a descriptor")));
+        let supervisor = disk.clone();
+        thread::spawn(move || supervisor.answer_all(&take(&near).expect("a descriptor")));
         disk
     }
 
@@ -99,44 +102,50 @@ impl Disk {
         self.health.store(health as u8, SeqCst);
     }
 
-    /// Answers the kernel until the process has ended.
+    /// Handles seccomp notifications until the process exits.
     fn answer_all(&self, listener: &OwnedFd) {
         let fd = listener.as_raw_fd();
         loop {
             let mut waits = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-            // SAFETY: one structure of ours.
+            // SAFETY: the pointer refers to one valid `pollfd`.
             unsafe { libc::poll(&raw mut waits, 1, -1) };
             if waits.revents & libc::POLLIN == 0 {
                 return;
             }
-            // SAFETY: all zeros is valid for this structure of numbers, and the kernel requires it.
-            let mut asked: libc::seccomp_notif = unsafe { mem::zeroed() };
+            // SAFETY: all zeros is valid for this plain-data structure, and the kernel requires it.
+            let mut notification: libc::seccomp_notif = unsafe { mem::zeroed() };
             // SAFETY: the kernel fills the structure.
-            if unsafe { libc::ioctl(fd, libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut asked) } != 0 {
-                // The call was interrupted, or its process has ended.
+            if unsafe { libc::ioctl(fd, libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notification) }
+                != 0
+            {
+                // The call was interrupted, or its process has exited.
                 continue;
             }
-            if !self.wait(fd, asked.id) {
+            if !self.wait(fd, notification.id) {
                 continue;
             }
-            // The calls are numbered.
-            let is_second = asked.id.is_multiple_of(2);
-            let error = self.error(i64::from(asked.data.nr), asked.data.args[1], is_second);
+            // Notification IDs are sequential.
+            let is_second = notification.id.is_multiple_of(2);
+            let error =
+                self.error(i64::from(notification.data.nr), notification.data.args[1], is_second);
             let flags = if error == 0 { libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 } else { 0 };
-            let answer = libc::seccomp_notif_resp { id: asked.id, val: 0, error: -error, flags };
-            // SAFETY: the kernel reads the structure. It fails only if the process has ended.
-            unsafe { libc::ioctl(fd, libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const answer) };
+            let response =
+                libc::seccomp_notif_resp { id: notification.id, val: 0, error: -error, flags };
+            // SAFETY: the kernel only reads the structure. The call fails only if the process has
+            // exited.
+            unsafe { libc::ioctl(fd, libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const response) };
         }
     }
 
-    /// Waits as long as the system call takes on this disk. Returns false if its process has ended.
+    /// Delays a system call according to the disk's health. Returns false if its process has
+    /// exited.
     fn wait(&self, fd: RawFd, call: u64) -> bool {
         if self.health.load(SeqCst) == Health::Slow as u8 {
             thread::sleep(SLOW);
         }
         while self.health.load(SeqCst) == Health::Hanging as u8 {
             thread::sleep(Duration::from_millis(5));
-            // SAFETY: the kernel reads the number.
+            // SAFETY: the kernel only reads the ID.
             if unsafe { libc::ioctl(fd, libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const call) } != 0
             {
                 return false;
@@ -145,7 +154,7 @@ impl Disk {
         true
     }
 
-    /// The error of a system call with this second argument, or 0.
+    /// The errno to inject into a system call whose second argument is `second`, or 0.
     fn error(&self, call: libc::c_long, second: u64, is_second: bool) -> i32 {
         // `fallocate` with a mode releases space.
         let allocates = call == libc::SYS_fallocate && second == 0;
@@ -175,7 +184,7 @@ fn with_message(use_message: impl FnOnce(&mut libc::msghdr) -> isize) -> io::Res
     message.msg_iov = &raw mut part;
     message.msg_iovlen = 1;
     message.msg_control = control.as_mut_ptr().cast();
-    // SAFETY: a calculation.
+    // SAFETY: this only computes a size.
     message.msg_controllen = unsafe { libc::CMSG_SPACE(size_of::<RawFd>() as u32) } as _;
     match use_message(&mut message) {
         -1 => Err(io::Error::last_os_error()),
@@ -198,12 +207,12 @@ fn give(socket: &UnixDatagram, descriptor: RawFd) -> io::Result<()> {
     })
 }
 
-/// Waits for a descriptor of the other process.
+/// Receives a descriptor from the other process.
 fn take(socket: &UnixDatagram) -> io::Result<OwnedFd> {
     let taken = OnceLock::new();
     with_message(|message| {
-        // SAFETY: the kernel fills the message. If there is a control message, it has one descriptor,
-        // which nobody else owns.
+        // SAFETY: the kernel fills the message. If there is a control message, it has one
+        // descriptor, which nobody else owns.
         unsafe {
             let received = libc::recvmsg(socket.as_raw_fd(), message, libc::MSG_CMSG_CLOEXEC);
             let header = libc::CMSG_FIRSTHDR(message);

@@ -1,5 +1,4 @@
-//! gRPC calls over HTTP/2. Each test controls every part of a request, so that it can send invalid
-//! ones.
+//! A low-level gRPC client. Tests control every part of a request, so they can send invalid ones.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -7,7 +6,6 @@ use tokio::net::TcpStream;
 
 use super::PATIENCE;
 
-/// The answer to a call.
 #[derive(Debug, Default)]
 pub struct Reply {
     pub http_status: u16,
@@ -28,7 +26,7 @@ pub struct Request<'a> {
     pub content_type: &'a str,
     pub headers: Vec<(&'a str, &'a str)>,
     pub body: Bytes,
-    /// Whether the client ends the request.
+    /// Whether the client half-closes the stream after the body.
     pub ends: bool,
 }
 
@@ -52,7 +50,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A message with its prefix of five bytes.
+/// Adds the five-byte gRPC prefix to a message.
 pub fn frame(flag: u8, message: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(message.len() + 5);
     out.put_u8(flag);
@@ -66,7 +64,7 @@ pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
-/// Sends a valid message. Returns the decoded answer, or the code and text of the error.
+/// Makes a valid unary call. Returns the decoded response, or the error code and message.
 pub fn unary<A: Message + Default>(
     port: u16,
     path: &str,
@@ -74,12 +72,12 @@ pub fn unary<A: Message + Default>(
 ) -> Result<A, (i32, String)> {
     let reply = call(port, &Request::new(path, &request.encode_to_vec()));
     match reply.code {
-        0 => Ok(A::decode(reply.messages[0].clone()).expect("an answer of this kind")),
+        0 => Ok(A::decode(reply.messages[0].clone()).expect("a response of this type")),
         code => Err((code, reply.text)),
     }
 }
 
-/// Sends a request on a new connection and waits for the complete answer.
+/// Sends a request on a new connection and waits for the complete response.
 pub fn call(port: u16, request: &Request<'_>) -> Reply {
     runtime().block_on(async {
         match tokio::time::timeout(PATIENCE, exchange(port, request)).await {
@@ -87,18 +85,17 @@ pub fn call(port: u16, request: &Request<'_>) -> Reply {
             Ok(Err(error)) => {
                 Reply { code: -1, broken: Some(error.to_string()), ..Reply::default() }
             }
-            Err(_) => panic!("{} {:?} got no answer in {PATIENCE:?}", request.path, request.body),
+            Err(_) => panic!("{} {:?} got no response in {PATIENCE:?}", request.path, request.body),
         }
     })
 }
 
-/// A connection that is ready for requests. A task drives it.
+/// Connects and spawns the task that drives the connection.
 pub async fn connect(port: u16) -> Result<h2::client::SendRequest<Bytes>, h2::Error> {
     connect_with_window(port, 16 << 20).await
 }
 
-/// The same. `bytes` is the flow-control window of a stream: the server can send that much before
-/// the client reads.
+/// Like [`connect`], with a stream flow-control window of `bytes`.
 pub async fn connect_with_window(
     port: u16,
     bytes: u32,
@@ -111,7 +108,7 @@ pub async fn connect_with_window(
         .handshake(socket)
         .await?;
     let mut connection = Box::pin(connection);
-    // The runtime has one thread, so this task ends with that of the caller.
+    // The task is dropped along with the caller's runtime.
     tokio::spawn(async move {
         let _ = connection.as_mut().await;
     });
@@ -122,7 +119,7 @@ async fn exchange(port: u16, request: &Request<'_>) -> Result<Reply, h2::Error> 
     exchange_on(connect(port).await?, port, request).await
 }
 
-/// Sends a request on a connection to `port` and reads the complete answer.
+/// Sends a request on a connection to `port` and reads the complete response.
 pub async fn exchange_on(
     connection: h2::client::SendRequest<Bytes>,
     port: u16,

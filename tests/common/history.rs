@@ -1,15 +1,16 @@
-//! What clients have seen, and whether it is linearizable.
+//! A linearizability checker for recorded client operations.
 //!
-//! Every answer of etcd's API carries a revision, so the check is simple and complete. The history
-//! is the list of all changes by revision, which a watch from the first revision returns. A write
-//! happens at its revision; a read happens at the revision in its header, after the write with that
-//! revision. The clients have seen a linearizable store if and only if
+//! Every etcd response carries a revision, which makes the check simple and complete. The history
+//! is the list of all changes by revision, as returned by a watch from the first revision. A write
+//! takes effect at its revision, and a read at the revision in its header, after the write with
+//! that revision. The operations are linearizable if and only if:
 //!
 //! - each acknowledged write is in the history at its revision, and the history has only writes
 //!   that clients have attempted, each at most once;
-//! - each read returns the newest version up to its revision;
-//! - this order agrees with real time: if one operation has ended before another one began, it does
-//!   not happen later. (This holds for all keys together, since they share the revisions.)
+//! - each read returns the latest version up to its revision;
+//! - this order is consistent with real time: an operation that completed before another one
+//!   started does not take effect after it. This holds across all keys, since they share one
+//!   revision counter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub struct Version {
 pub enum Action {
     Get {
         key: String,
-        /// Such a read may return old data, but only data that existed.
+        /// A serializable read may return stale data, but only data that once existed.
         serializable: bool,
     },
     /// Every value is written only once.
@@ -42,12 +43,12 @@ pub enum Outcome {
     },
     Read {
         revision: i64,
-        /// The versions of all keys, in their order.
+        /// The version of each key, in request order.
         found: Vec<Option<Version>>,
     },
-    /// The server has certainly not carried out the operation.
+    /// The server definitely did not execute the operation.
     Refused,
-    /// The operation may have been carried out, or may be later.
+    /// The operation may have been executed, or may still be.
     Unknown,
 }
 
@@ -89,7 +90,7 @@ impl History {
         check_times(operations, &revisions)
     }
 
-    /// The newest version of a key up to a revision.
+    /// The latest version of a key at or below a revision.
     fn newest(&self, key: &str, upto: i64) -> Option<Version> {
         let mut changes = self.0.range(..=upto).rev();
         changes.find_map(|(revision, change)| {
@@ -128,7 +129,7 @@ impl History {
                 return wrong("a write that happened before");
             }
             match &operation.outcome {
-                Outcome::Wrote { revision: told } if told == revision => {}
+                Outcome::Wrote { revision: acknowledged } if acknowledged == revision => {}
                 Outcome::Unknown => {}
                 outcome => return wrong(&format!("a write whose client was told {outcome:?}")),
             }
@@ -159,19 +160,19 @@ impl History {
     }
 }
 
-/// Checks that no operation happens before one that had ended when it began.
+/// Checks that no operation takes effect before one that had completed when it started.
 fn check_times(operations: &[Operation], revisions: &HashMap<String, i64>) -> Result<(), String> {
-    let mut moments = Vec::new();
+    let mut events = Vec::new();
     for (number, operation) in operations.iter().enumerate() {
         if !matches!(operation.action, Action::Get { serializable: true, .. }) {
-            // At the same moment, what begins comes first: these operations overlap.
-            moments.extend([(operation.began, false, number), (operation.ended, true, number)]);
+            // On a tie, starts sort before ends, so the operations count as concurrent.
+            events.extend([(operation.began, false, number), (operation.ended, true, number)]);
         }
     }
-    moments.sort_unstable();
-    // The latest operation that has ended, with its revision.
+    events.sort_unstable();
+    // The highest revision of any completed operation, and that operation.
     let mut latest: (i64, Option<&Operation>) = (0, None);
-    for (_, ends, number) in moments {
+    for (_, is_end, number) in events {
         let operation = &operations[number];
         let written = operation.action.writes().and_then(|(value, _)| revisions.get(value));
         let (revision, is_write) = match (&operation.outcome, written) {
@@ -179,8 +180,8 @@ fn check_times(operations: &[Operation], revisions: &HashMap<String, i64>) -> Re
             (Outcome::Read { revision, .. }, None) => (*revision, false),
             _ => continue,
         };
-        if ends {
-            // A write without an answer may happen after its client gave up.
+        if is_end {
+            // A write without a response may take effect after its client gave up.
             if operation.outcome != Outcome::Unknown && revision > latest.0 {
                 latest = (revision, Some(operation));
             }

@@ -23,7 +23,7 @@ fn prepare(socket: &TcpStream) -> io::Result<()> {
     socket.set_write_timeout(Some(PATIENCE))
 }
 
-/// Bytes in the encoding of the JSON gateway.
+/// Base64, which the JSON gateway uses for bytes.
 pub fn b64(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
@@ -67,7 +67,6 @@ pub struct Http {
 }
 
 impl Http {
-    /// Connects. Panics if that fails.
     pub fn connect(port: u16) -> Http {
         Http { stream: BufReader::new(socket(port)) }
     }
@@ -93,7 +92,6 @@ impl Http {
         self.stream.get_mut().write_all(&[head.as_bytes(), body].concat())
     }
 
-    /// Reads a complete response.
     pub fn response(&mut self) -> io::Result<Response> {
         let (status, headers) = self.head()?;
         let mut response = Response { status, headers, body: Vec::new() };
@@ -165,7 +163,7 @@ impl Http {
     pub fn stream(mut self, path: &str, body: &Value) -> io::Result<Lines> {
         self.send("POST", path, body.to_string().as_bytes())?;
         let (status, _) = self.head()?;
-        assert_eq!(status, 200, "{path} is refused");
+        assert_eq!(status, 200, "{path} was rejected");
         Ok(Lines { http: self })
     }
 }
@@ -176,7 +174,7 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// The next message, or `None` if the stream has ended without an error.
+    /// The next message, or `None` if the stream closed cleanly.
     #[allow(clippy::should_implement_trait)] // It can fail.
     pub fn next(&mut self) -> io::Result<Option<Value>> {
         while let Some(chunk) = self.http.chunk()? {

@@ -1,13 +1,13 @@
-//! The server under test: the real binary with its own directory and free ports, and small clients
-//! for HTTP/1.1 with JSON and for gRPC. The tests know only the flags, the log line that reports
-//! readiness, signals and exit codes.
+//! The test harness: runs the real binary with its own directory and free ports, and provides small
+//! JSON/HTTP and gRPC clients. Tests rely only on flags, the readiness log line, signals and exit
+//! codes.
 //!
 //! `CORED_TEST_BINARY=/path/to/etcd` runs the same tests against another server. If they fail there
 //! too, the expectation is wrong.
 //!
-//! In each test, every second server runs without io_uring. `CORED_TEST_IO=uring` or `threads`
-//! selects one way for all.
-#![allow(dead_code)] // Each test binary uses its own part.
+//! Within each test, every second server runs without io_uring. `CORED_TEST_IO=uring` or `threads`
+//! selects one backend for all.
+#![allow(dead_code)] // Each test binary uses only part of this module.
 
 pub mod attack;
 pub mod certificates;
@@ -39,18 +39,18 @@ use serde_json::Value;
 
 pub use http::Http;
 
-/// How long a server may take to start, to stop and to answer.
+/// The timeout for a server to start, stop or respond.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Part of the log line that reports readiness.
 pub const READY: &str = "ready to serve client requests";
 
-/// The path of the server's binary.
 pub fn binary() -> PathBuf {
     std::env::var_os("CORED_TEST_BINARY").map_or(env!("CARGO_BIN_EXE_cored").into(), PathBuf::from)
 }
 
-/// Says that this test cannot run here, because it `needs` something. Not by `println!`, which is shown only for failures.
+/// Reports that this test is skipped because it `needs` something. Writes to stderr directly, since
+/// `println!` is only shown for failed tests.
 pub fn left_out(needs: &str) {
     let test = std::thread::current().name().unwrap_or_default().to_owned();
     let _ = std::io::Write::write_fmt(
@@ -59,13 +59,13 @@ pub fn left_out(needs: &str) {
     );
 }
 
-/// Whether the tests run against another server than cored.
+/// Whether the tests run against a server other than cored.
 pub fn stand_in() -> bool {
     std::env::var_os("CORED_TEST_BINARY").is_some()
 }
 
-/// The path of an etcd: `CORED_TEST_ETCD`, or the one that `tests/clients/run` has built. Panics if there is none, so a test
-/// that calls this has `#[ignore = "needs an etcd"]`, and `.ci/run` runs it after that build.
+/// The etcd binary: `CORED_TEST_ETCD`, or the one built by `tests/clients/run`. Panics if there is
+/// none, so callers need `#[ignore = "needs an etcd"]`; `.ci/run` runs them after that build.
 pub fn etcd() -> PathBuf {
     let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
     let etcd = std::env::var_os("CORED_TEST_ETCD").map_or_else(built, PathBuf::from);
@@ -73,23 +73,23 @@ pub fn etcd() -> PathBuf {
     etcd
 }
 
-/// A number from the environment, or `default`. It can make a test run longer.
+/// Reads a number from the environment, for making a test run longer, or returns `default`.
 pub fn count(name: &str, default: usize) -> usize {
     match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
         Err(_) => default,
     }
 }
 
-/// A free port below the range that the kernel uses for outgoing connections.
+/// A free port below the kernel's ephemeral port range.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 10_000 + (std::process::id() as u16).wrapping_mul(37) % 20_000;
     for _ in 0..2_000 {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = 10_000 + (start - 10_000 + step) % 20_000;
-        // The probe does not listen. A child that another test is spawning shares the socket until its `exec`, and a
-        // listening one would keep the port from the server.
+        // Bind without listening. A child that another test is spawning shares the socket until its
+        // `exec`, and a listening socket would keep the server from binding the port.
         let probe = tokio::net::TcpSocket::new_v4().expect("a socket");
         probe.set_reuseaddr(true).expect("a socket");
         if probe.bind(([127, 0, 0, 1], port).into()).is_ok() {
@@ -99,13 +99,13 @@ pub fn free_port() -> u16 {
     panic!("2,000 ports in a row are taken");
 }
 
-/// An empty directory on a real disk, deleted at the end. The usual temporary directory may be in
-/// memory, where O_DIRECT does not work.
+/// A temporary directory on a real disk. The usual temporary directory may be a tmpfs, where
+/// O_DIRECT does not work.
 pub fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory")
 }
 
-/// The output of a process.
+/// The captured stdout and stderr of a process.
 #[derive(Clone, Default)]
 pub struct Output(Arc<(Mutex<Printed>, Condvar)>);
 
@@ -116,7 +116,7 @@ struct Printed {
 }
 
 impl Output {
-    /// Reads a pipe to its end on a new thread, so that the process never blocks.
+    /// Drains a pipe on a new thread, so that the process never blocks on it.
     fn follow(&self, pipe: impl Read + Send + 'static) {
         self.0.0.lock().unwrap().open += 1;
         let output = self.clone();
@@ -133,13 +133,12 @@ impl Output {
         });
     }
 
-    /// The output so far.
     pub fn text(&self) -> String {
         self.0.0.lock().unwrap().text.clone()
     }
 
-    /// Waits until the output after byte `from` contains `part`. Returns false if the process
-    /// closes its output before, or after a timeout.
+    /// Waits until the output after byte `from` contains `part`. Returns false on timeout, or if
+    /// the process closes its output first.
     pub fn wait_for(&self, part: &str, from: usize) -> bool {
         let deadline = Instant::now() + PATIENCE;
         let mut printed = self.0.0.lock().unwrap();
@@ -163,7 +162,7 @@ impl Output {
     }
 }
 
-/// A process whose output is read.
+/// A child process with captured output. It is killed on drop.
 pub struct Process {
     pub child: Child,
     pub output: Output,
@@ -183,7 +182,7 @@ impl Process {
         Process { child, output }
     }
 
-    /// Waits until the process ends. Returns its status and output. Panics and kills it after a
+    /// Waits for the process to exit, and returns its status and output. Kills it and panics on
     /// timeout.
     pub fn end(&mut self) -> (ExitStatus, String) {
         let deadline = Instant::now() + PATIENCE;
@@ -194,7 +193,7 @@ impl Process {
             }
             if Instant::now() > deadline {
                 self.kill();
-                panic!("the process did not end; it printed:\n{}", self.output.text());
+                panic!("the process did not exit; it printed:\n{}", self.output.text());
             }
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -204,15 +203,15 @@ impl Process {
         send(signal, &self.child);
     }
 
-    /// The memory of the process without mapped files.
+    /// The process's resident memory, excluding mapped files.
     pub fn anonymous_bytes(&self) -> u64 {
         status_bytes(self.child.id(), "RssAnon")
     }
 
-    /// kill -9.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         self.child.kill().expect("a child can be killed");
-        self.child.wait().expect("a killed child ends");
+        self.child.wait().expect("a killed child exits");
     }
 }
 
@@ -223,13 +222,14 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal to a process that was not waited for.
+/// Sends a signal to a child that has not been reaped.
 pub fn send(signal: i32, to: &Child) {
-    // SAFETY: plain system call; the process has not been waited for, so the number is still its.
+    // SAFETY: a plain system call. The child has not been reaped, so its PID cannot have been
+    // reused.
     assert_eq!(unsafe { libc::kill(to.id().cast_signed(), signal) }, 0, "signal {signal}");
 }
 
-/// The binary, the directory and the ports of a server. They stay the same when it restarts.
+/// A server's binary, directory and ports, which stay the same across restarts.
 pub struct Place {
     pub binary: PathBuf,
     pub directory: tempfile::TempDir,
@@ -243,17 +243,16 @@ impl Place {
         Place::in_directory(directory())
     }
 
-    /// The same with an existing directory.
+    /// An existing directory and free ports.
     pub fn in_directory(directory: tempfile::TempDir) -> Place {
         Place { binary: binary(), directory, client: free_port(), peer: free_port() }
     }
 
-    /// The data directory.
     pub fn data(&self) -> PathBuf {
         self.directory.path().join("data.etcd")
     }
 
-    /// The directory with all state of the member.
+    /// The directory that holds all of the member's state.
     pub fn member(&self) -> PathBuf {
         self.data().join("member")
     }
@@ -292,8 +291,8 @@ fn command_of(binary: &Path, data: &Path, client: u16, peer: u16) -> Command {
 
 /// The value of `CORED_IO` for the next server of this test.
 fn io() -> String {
-    // Each test has its own thread. Its name decides with which value it begins, so that a test
-    // always runs the same way.
+    // Each test has its own thread, whose name picks the first value, so a given test is
+    // deterministic.
     fn of_name() -> usize {
         std::thread::current().name().unwrap_or_default().bytes().map(usize::from).sum()
     }
@@ -303,7 +302,7 @@ fn io() -> String {
     std::env::var("CORED_TEST_IO").unwrap_or_else(|_| in_turn())
 }
 
-/// A running server. It is killed when this is dropped.
+/// A running server. It is killed on drop.
 pub struct Server {
     pub place: Place,
     pub process: Process,
@@ -315,18 +314,18 @@ impl Server {
         Server::start_with(|_| ())
     }
 
-    /// The same with additional flags.
+    /// Like [`Server::start`], with a modified command.
     pub fn start_with(change: impl FnOnce(&mut Command)) -> Server {
         Server::start_in(Place::new(), change)
     }
 
-    /// The same with existing directory and ports.
+    /// Like [`Server::start_with`], with a given directory and ports.
     pub fn start_in(place: Place, change: impl FnOnce(&mut Command)) -> Server {
         let process = launch(&place, change);
         Server { place, process }
     }
 
-    /// Kills the process and starts it again.
+    /// Kills the process and restarts it.
     pub fn crash(&mut self) {
         self.process.kill();
         self.process = launch(&self.place, |_| ());
@@ -343,12 +342,11 @@ impl Server {
         self.start_again_with(|_| ());
     }
 
-    /// The same with additional flags.
+    /// Like [`Server::start_again`], with a modified command.
     pub fn start_again_with(&mut self, change: impl FnOnce(&mut Command)) {
         self.process = launch(&self.place, change);
     }
 
-    /// The client address.
     pub fn address(&self) -> (&'static str, u16) {
         ("127.0.0.1", self.place.client)
     }
@@ -363,33 +361,34 @@ impl Server {
 
     /// Calls a method of the JSON gateway on a new connection. Returns status and body.
     pub fn call(&self, path: &str, body: &Value) -> (u16, Value) {
-        self.http().call(path, body).expect("an answer")
+        self.http().call(path, body).expect("a response")
     }
 
     /// Writes a key and returns the revision.
     pub fn put(&self, key: &str, value: &str) -> i64 {
-        self.http().put(key, value).expect("an answer").expect("a put is accepted")
+        self.http().put(key, value).expect("a response").expect("a put is accepted")
     }
 
     pub fn get(&self, key: &str) -> Option<String> {
-        self.http().get(key).expect("an answer")
+        self.http().get(key).expect("a response")
     }
 
-    /// Checks with a new connection that the server runs and serves. Panics with its log if not.
+    /// Asserts that the server is running and serves a new connection. Panics with its log
+    /// otherwise.
     pub fn assert_serves(&mut self) {
         if let Some(status) = self.process.child.try_wait().expect("a child") {
-            panic!("the server ended ({status}):\n{}", self.process.output.text());
+            panic!("the server exited ({status}):\n{}", self.process.output.text());
         }
         self.put("tests/serves", "yes");
         assert_eq!(self.get("tests/serves").as_deref(), Some("yes"));
     }
 
-    /// The maximum memory that the process has used.
+    /// The process's peak resident memory.
     pub fn peak_memory_bytes(&self) -> u64 {
         status_bytes(self.process.child.id(), "VmHWM")
     }
 
-    /// The memory that the process uses now.
+    /// The process's current resident memory.
     pub fn memory_bytes(&self) -> u64 {
         status_bytes(self.process.child.id(), "VmRSS")
     }
@@ -398,7 +397,7 @@ impl Server {
 /// A value in kilobytes from `/proc/PID/status`, as bytes.
 fn status_bytes(pid: u32, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the server runs");
-    let line = text.lines().find_map(|line| line.strip_prefix(name)).expect("Linux says it");
+    let line = text.lines().find_map(|line| line.strip_prefix(name)).expect("the field exists");
     let number = line.trim_start_matches(':').trim().trim_end_matches(" kB");
     number.parse::<u64>().expect("a number") << 10
 }

@@ -1,9 +1,9 @@
-//! The network between the members of a cluster, as a test can break it without root: a small TCP
-//! proxy before the peer port of each member. The members advertise the ports of the proxies, so all
-//! their connections go through them. Each direction between two members has its own state.
+//! Network fault injection between cluster members, without root. A small TCP proxy sits in front
+//! of each member's peer port, and members advertise the proxy ports, so all peer traffic passes
+//! through them. Each direction between two members has its own state.
 //!
-//! A connection belongs to the member that made it, which the proxy finds in its first bytes: in
-//! the hello of cored, or in the header `X-Server-From` of etcd. All threads end with the process.
+//! The proxy identifies the connecting member from the first bytes: cored's hello, or etcd's
+//! `X-Server-From` header. All threads run until the process exits.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -13,22 +13,21 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// What happens to the bytes that one member sends to another one.
+/// The state of one direction of the link between two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Open,
-    /// They arrive later by this much.
+    /// Bytes are delayed by this much.
     Slow(Duration),
-    /// They wait until the way is open again. Neither side notices anything.
+    /// Bytes are held until the link reopens. Neither side notices.
     Frozen,
-    /// They are dropped. Neither side notices anything until the way is open again; then the
-    /// connections that have lost bytes end.
+    /// Bytes are silently dropped. When the link reopens, connections that lost bytes are closed.
     Lost,
-    /// Connections end, and new ones end at once.
+    /// Existing connections are closed, and new ones are closed immediately.
     Closed,
 }
 
-/// The proxies of a cluster. Members are named by their numbers in the cluster.
+/// The proxies of a cluster. Members are identified by their index in the cluster.
 #[derive(Clone, Default)]
 pub struct Network(Arc<Shared>);
 
@@ -42,25 +41,25 @@ struct Shared {
 struct State {
     /// Number of proxies.
     members: usize,
-    /// The ids of the members.
+    /// The member IDs, by index.
     ids: Vec<u64>,
-    /// All ways that are not open, by sender and receiver.
+    /// All links that are not open, by sender and receiver.
     ways: HashMap<(usize, usize), Way>,
     connections: Vec<Arc<Connection>>,
 }
 
 struct Connection {
-    /// The id of the member that made it, and the number of the member that accepted it.
+    /// The ID of the connecting member, and the index of the accepting member.
     from: u64,
     to: usize,
     sockets: [TcpStream; 2],
-    /// For each direction, whether bytes were dropped. The first is that of the connecting member.
+    /// Whether bytes were dropped in each direction. Index 0 is from the connecting member.
     lost: [AtomicBool; 2],
     has_ended: AtomicBool,
 }
 
 impl Network {
-    /// Starts the proxy of the next member, which listens on `port`. Returns the port of the proxy.
+    /// Starts a proxy for the next member, which listens on `port`. Returns the proxy's port.
     pub fn before(&self, port: u16) -> u16 {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         let own = listener.local_addr().expect("an address").port();
@@ -72,14 +71,15 @@ impl Network {
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 let network = network.clone();
-                // A connection that ends before its hello concerns only its two sides.
+                // Errors are ignored: a connection that closes before its hello affects nothing
+                // else.
                 thread::spawn(move || network.connect(socket, member, port));
             }
         });
         own
     }
 
-    /// Tells the ids of the members. Before that, all ways are open.
+    /// Sets the member IDs. Until then, all links are open.
     pub fn set_ids(&self, ids: Vec<u64>) {
         self.0.state.lock().unwrap().ids = ids;
     }
@@ -101,7 +101,7 @@ impl Network {
         });
     }
 
-    /// Opens all ways.
+    /// Opens all links.
     pub fn heal(&self) {
         self.change(HashMap::clear);
     }
@@ -143,7 +143,7 @@ impl Network {
         Ok(())
     }
 
-    /// Carries the bytes of one direction until the connection ends.
+    /// Forwards one direction until the connection closes.
     fn carry(&self, connection: &Arc<Connection>, direction: usize, mut bytes: Vec<u8>) {
         let mut from = &connection.sockets[direction];
         let mut to = &connection.sockets[1 - direction];
@@ -154,7 +154,8 @@ impl Network {
                 let count = from.read(&mut bytes).unwrap_or(0);
                 bytes.truncate(count);
             }
-            // The end of a connection takes the same way as its bytes, but it is not lost for ever.
+            // EOF is subject to the link state like data, except that it is held rather than
+            // dropped.
             let arrives = self.pass(connection, direction, bytes.is_empty());
             is_open = !bytes.is_empty() && (!arrives || to.write_all(&bytes).is_ok());
             bytes.clear();
@@ -165,7 +166,7 @@ impl Network {
         self.0.changed.notify_all();
     }
 
-    /// Waits until the next bytes arrive. Returns `false` if they are lost.
+    /// Blocks until the link lets the next bytes through. Returns `false` if they are dropped.
     fn pass(&self, connection: &Connection, direction: usize, is_end: bool) -> bool {
         let mut state = self.0.state.lock().unwrap();
         loop {
@@ -212,7 +213,7 @@ impl Connection {
     }
 }
 
-/// The id of the member that begins a connection with these bytes.
+/// The ID of the member that opens a connection with these bytes.
 fn sender(head: &[u8]) -> Option<u64> {
     if head.starts_with(b"coredp2p") {
         return Some(u64::from_le_bytes(head.get(24..32)?.try_into().expect("eight bytes")));

@@ -1,5 +1,5 @@
-//! Measures for how long a cluster accepts no writes. The clients of a workload cannot tell: all of them may wait for the
-//! one member that does not answer.
+//! Measures how long a cluster is unavailable for writes. A workload's clients cannot, since they
+//! may all be waiting for the one unresponsive member.
 
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -10,10 +10,9 @@ use cored_proto::etcdserverpb as pb;
 use super::client::Client;
 use super::workload::{PUT, put};
 
-/// The time between two writes to a member. None waits for the one before.
+/// The interval between writes to each member. Writes do not wait for earlier ones.
 const EVERY: Duration = Duration::from_millis(100);
 
-/// How long a write may take.
 const WITHIN: Duration = Duration::from_secs(3);
 
 /// Writes to all members until it is dropped.

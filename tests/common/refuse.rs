@@ -1,5 +1,5 @@
-//! Makes the kernel refuse some system calls to the server under test, as in containers. The server
-//! must then choose another way to do its I/O.
+//! Seccomp filters and resource limits that restrict the server as a container would, forcing it to
+//! fall back to other kinds of I/O.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -24,7 +24,7 @@ fn fail_with(error: i32) -> sock_filter {
     instruction(BPF_RET | BPF_K, 0, 0, libc::SECCOMP_RET_ERRNO | error as u32)
 }
 
-/// Refuses io_uring to the command's process, like the default profiles of Docker and containerd.
+/// Forbids io_uring, like the default seccomp profiles of Docker and containerd.
 pub fn uring(command: &mut Command) {
     let mut filter = vec![instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, NUMBER)];
     for call in [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register] {
@@ -34,7 +34,7 @@ pub fn uring(command: &mut Command) {
     install(command, filter);
 }
 
-/// Refuses O_DIRECT, like a file system without direct I/O.
+/// Rejects O_DIRECT, like a file system without direct I/O.
 pub fn direct_io(command: &mut Command) {
     install(
         command,
@@ -70,8 +70,9 @@ fn install(command: &mut Command, mut filter: Vec<sock_filter>) {
     let install = move || {
         let len = filter.len() as u16;
         let program = sock_fprog { len, filter: filter.as_ptr().cast_mut() };
-        // SAFETY: the kernel reads the program, which outlives the calls; all other arguments are numbers.
-        let refused = unsafe {
+        // SAFETY: the kernel only reads the filter, which outlives the calls. All other arguments
+        // are integers.
+        let failed = unsafe {
             libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) != 0
                 || libc::prctl(
                     libc::PR_SET_SECCOMP,
@@ -81,17 +82,17 @@ fn install(command: &mut Command, mut filter: Vec<sock_filter>) {
                     0,
                 ) != 0
         };
-        if refused { Err(io::Error::last_os_error()) } else { Ok(()) }
+        if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
     };
     // SAFETY: between fork and exec the closure allocates nothing and takes no lock.
     unsafe { command.env_remove("CORED_IO").pre_exec(install) };
 }
 
 /// Lowers a resource limit of the command's process.
-pub fn lower_limit(command: &mut Command, resource: libc::__rlimit_resource_t, most: u64) {
-    let limit = libc::rlimit { rlim_cur: most, rlim_max: most };
+pub fn lower_limit(command: &mut Command, resource: libc::__rlimit_resource_t, max: u64) {
+    let limit = libc::rlimit { rlim_cur: max, rlim_max: max };
     let lower = move || {
-        // SAFETY: the call reads a local number, which is allowed between fork and exec.
+        // SAFETY: the call only reads a local struct, and is allowed between fork and exec.
         match unsafe { libc::setrlimit(resource, &raw const limit) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),

@@ -1,9 +1,9 @@
-//! Clients that read and write the same few keys through all members, and record what they see. At
-//! the end, [`Workload::end`] checks that this was linearizable (see `history`), that all members
-//! have the same history, and that a watch has seen all of it.
+//! Clients that read and write the same few keys through all members and record the results.
+//! [`Workload::end`] then checks that the operations are linearizable (see `history`), that all
+//! members have the same history, and that a watcher saw all of it.
 //!
-//! At first, one lane has all keys. A reader keeps the leader so busy that it moves some of them to other lanes
-//! ([`Workload::wait_for_lanes`]).
+//! Initially one lane owns all keys. A reader loads the leader enough that it moves some of them to
+//! other lanes ([`Workload::wait_for_lanes`]).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,21 +28,22 @@ pub const PUT: &str = "/etcdserverpb.KV/Put";
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
-/// Number of clients, and of the keys for which they compete.
+/// The number of clients, and of keys that they contend for.
 const CLIENTS: usize = 6;
 const KEYS: u64 = 8;
 
-/// The key that is written last, after the prefix of the workload.
+/// The suffix of the sentinel key, which is written last.
 const LAST: &str = "last";
 
-/// The longest silence of a watch before its client tries the next member.
+/// The watcher switches to the next member after this long without a message.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// Reads in one transaction, and the time between two such transactions. Below 8,000 reads in a second, no keys move.
+/// Reads per transaction, and the interval between transactions. Below 8,000 reads per second, no
+/// keys move.
 const READS: usize = 125;
 const READS_EVERY: Duration = Duration::from_millis(2);
 
-/// etcd's errors for requests that may have been carried out, or that had no leader.
+/// etcd's errors for requests that may have been executed, or that found no leader.
 const UNAVAILABLE: i32 = 14;
 const INTERRUPTED: [&str; 5] = [
     "etcdserver: request timed out",
@@ -62,10 +63,10 @@ pub struct Workload {
 }
 
 struct Shared {
-    /// All keys begin with it. It differs for each workload.
+    /// The key prefix, unique to each workload.
     prefix: String,
     ports: Vec<u16>,
-    /// How long a client waits for an answer.
+    /// The clients' request timeout.
     patience: Duration,
     began: Instant,
     /// Makes values unique.
@@ -76,7 +77,7 @@ struct Shared {
 }
 
 impl Workload {
-    /// Starts clients that wait for an answer for `patience`, and then ask the next member.
+    /// Starts clients that try the next member after a request takes longer than `timeout`.
     pub fn start(ports: Vec<u16>, patience: Duration) -> Workload {
         static STARTED: AtomicU64 = AtomicU64::new(0);
         let shared = Arc::new(Shared {
@@ -111,7 +112,7 @@ impl Workload {
         wait_until("more writes are acknowledged", || self.shared.written.load(SeqCst) >= wanted);
     }
 
-    /// Waits until the leader has moved some keys to another lane. It says so at the log level `debug`.
+    /// Waits until the leader has moved some keys to another lane. Requires the `debug` log level.
     pub fn wait_for_lanes(&self, leader: &Process) {
         let moves = "moves keys to another lane";
         assert!(leader.output.wait_for(moves, 0), "{}", leader.output.text());
@@ -123,27 +124,31 @@ impl Workload {
         std::mem::take(&mut self.shared.failures.lock().unwrap())
     }
 
-    /// Stops the clients, and checks everything that they have seen, against all members.
+    /// Stops the clients and checks everything they observed against all members.
     pub fn end(self, cluster: &Cluster) {
         self.shared.stops.store(true, SeqCst);
-        let ended = self.clients.into_iter().map(|client| client.join().expect("a client ends"));
+        let ended =
+            self.clients.into_iter().map(|client| client.join().expect("a client panicked"));
         let mut operations: Vec<Operation> = ended.flatten().collect();
-        self.reader.join().expect("the reader ends");
+        self.reader.join().expect("the reader panicked");
         cluster.wait_equal();
         let mut client = Client::new(self.shared.ports.clone(), 0, PATIENCE);
         let action = Action::Put { key: self.shared.prefix.clone() + LAST, value: LAST.to_owned() };
         operations.push(self.shared.carry_out(&mut client, action));
-        let watched = self.watcher.join().expect("the watcher ends");
+        let watched = self.watcher.join().expect("the watcher panicked");
         for (at, port) in self.shared.ports.iter().enumerate() {
             let mut watcher = Watcher::default();
             watcher.follow(*port, &self.shared.prefix, PATIENCE).expect("a watch of all changes");
-            assert!(watcher.seen == watched, "m{at} has other changes than a client has watched");
+            assert!(
+                watcher.seen == watched,
+                "m{at} has a different history than the client's watch"
+            );
         }
         let count = |wanted: fn(&Outcome) -> bool| {
             operations.iter().filter(|operation| wanted(&operation.outcome)).count()
         };
         println!(
-            "{} operations: {} writes, {} reads, {} without an answer; {} revisions",
+            "{} operations: {} writes, {} reads, {} indeterminate; {} revisions",
             operations.len(),
             count(|outcome| matches!(outcome, Outcome::Wrote { .. })),
             count(|outcome| matches!(outcome, Outcome::Read { .. })),
@@ -159,16 +164,16 @@ impl Shared {
         format!("{}{}", self.prefix, n % KEYS)
     }
 
-    /// One client.
+    /// One client's main loop.
     fn work(&self, number: usize) -> Vec<Operation> {
         let mut client = Client::new(self.ports.clone(), number, self.patience);
         let mut operations = Vec::new();
-        // The newest revision that this client knows of each key.
+        // The latest revision that this client has seen for each key.
         let mut known = BTreeMap::new();
         while !self.stops.load(SeqCst) {
             let serial = self.serial.fetch_add(1, SeqCst);
             let value = format!("{number}-{serial}");
-            // Numbers that look random, and are the same for the same serial.
+            // A pseudo-random number derived from the serial.
             let noise = (serial + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
             let first = self.key(noise >> 8);
             let action = match noise % 8 {
@@ -229,11 +234,11 @@ impl Shared {
         })
     }
 
-    /// Watches all changes, and goes to the next member if one is silent.
+    /// Watches all changes, switching to the next member whenever one goes silent.
     fn watch(&self) -> History {
         let mut watcher = Watcher::default();
         for port in self.ports.iter().cycle() {
-            // An error means that the member has ended or is cut off.
+            // An error means that the member has exited or is partitioned.
             if watcher.follow(*port, &self.prefix, SILENCE).is_ok() {
                 break;
             }
@@ -241,8 +246,8 @@ impl Shared {
         watcher.seen
     }
 
-    /// Reads one key after the other, each many times in a transaction. The leader carries out all transactions, also
-    /// those that only read.
+    /// Generates load by reading each key in turn, many times per transaction. The leader executes
+    /// all transactions, including read-only ones.
     fn read(&self) {
         let mut client = Client::new(self.ports.clone(), 0, self.patience);
         for n in 0.. {
@@ -251,7 +256,7 @@ impl Shared {
             }
             let read = pb::RequestOp { request: Some(Op::RequestRange(get(&self.key(n)))) };
             let request = pb::TxnRequest { success: vec![read; READS], ..<_>::default() };
-            // The other clients check what they read.
+            // The result is ignored; the other clients check correctness.
             let _ = client.call::<pb::TxnResponse>(TXN, &request);
             thread::sleep(READS_EVERY);
         }
@@ -310,7 +315,7 @@ fn swapped(answer: pb::TxnResponse) -> Outcome {
     Outcome::Read { revision: answer.header.expect("a header").revision, found: found.collect() }
 }
 
-/// Notes the newest revisions of keys that a client has seen.
+/// Records the latest revisions that a client has seen.
 fn note(known: &mut BTreeMap<String, i64>, operation: &Operation) {
     let keys = operation.action.keys();
     match &operation.outcome {
@@ -325,8 +330,7 @@ fn note(known: &mut BTreeMap<String, i64>, operation: &Operation) {
     }
 }
 
-/// A watch of all changes. It can continue at another member, with the revision after the last one
-/// that it has seen.
+/// A watch of all changes that can resume on another member after the last revision it saw.
 #[derive(Default)]
 struct Watcher {
     seen: History,
@@ -334,10 +338,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Watches all keys with this prefix, through one member, until the change of [`LAST`].
-    ///
-    /// # Errors
-    /// The member was silent for this long, or the connection has ended.
+    /// Watches all keys with this prefix through one member, until [`LAST`] is written. Fails if
+    /// the member is silent for `silence` or the connection closes.
     fn follow(&mut self, port: u16, prefix: &str, silence: Duration) -> io::Result<()> {
         let from = (self.last + 1).to_string();
         // The character after '/'.
@@ -360,13 +362,13 @@ impl Watcher {
         Err(io::ErrorKind::UnexpectedEof.into())
     }
 
-    /// Takes an event. `before` is the last revision of the message before.
+    /// Records an event. `before` is the last revision of the previous message.
     fn take(&mut self, event: &Value, before: i64) {
         let revision = number(&event["kv"]["mod_revision"]);
         assert!(revision > before && revision >= self.last, "after {}: {event}", self.last);
         self.last = revision;
         let (key, value) = (text(&event["kv"]["key"]), text(&event["kv"]["value"]));
         let known = self.seen.0.entry(revision).or_default().insert(key, value);
-        assert!(known.is_none(), "the watch repeats {event}");
+        assert!(known.is_none(), "duplicate event: {event}");
     }
 }

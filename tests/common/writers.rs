@@ -1,4 +1,5 @@
-//! Clients that write new keys all the time, and measure the longest time without an acknowledgement.
+//! Background writers that continuously put new keys and measure the longest gap between
+//! acknowledgements.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -12,14 +13,13 @@ use super::cluster::{Cluster, wait_until};
 use super::http::{b64, number, text};
 use super::{Http, PATIENCE};
 
-/// How long a writer waits for a member that may hang.
+/// How long a writer waits for a member that may be stalled.
 const DEADLINE: Duration = Duration::from_secs(1);
 
-/// Number of concurrent writers.
 const WRITERS: usize = 4;
 
-/// Clients that write new keys all the time. Each uses one member until a request fails, then the
-/// next member.
+/// Clients that continuously put new keys. Each uses one member until a request fails, then moves
+/// to the next.
 pub struct Writers {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -27,14 +27,13 @@ pub struct Writers {
 
 struct Shared {
     ports: Vec<u16>,
-    /// How long a writer waits for an answer before it tries the next member.
+    /// How long a writer waits for a response before trying the next member.
     deadline: Duration,
     stops: AtomicBool,
     began: Instant,
     /// Acknowledged keys with their revisions.
     acknowledged: Mutex<BTreeMap<String, i64>>,
-    /// Time of the newest acknowledgement, and the longest time between two, in microseconds since
-    /// `began`.
+    /// The time since `began` of the latest acknowledgement, and the longest gap between two.
     newest_us: AtomicU64,
     longest_us: AtomicU64,
     /// Puts that returned an error or timed out.
@@ -46,7 +45,7 @@ impl Writers {
         Writers::with(ports, DEADLINE)
     }
 
-    /// For tests in which no put may fail.
+    /// Writers with a long timeout, for tests in which no put may fail.
     pub fn patient(ports: Vec<u16>) -> Writers {
         Writers::with(ports, PATIENCE)
     }
@@ -92,7 +91,7 @@ impl Writers {
     /// acknowledged.
     pub fn end(self, cluster: &Cluster, through: &[usize]) {
         self.shared.stops.store(true, SeqCst);
-        self.threads.into_iter().for_each(|thread| thread.join().expect("a writer ends"));
+        self.threads.into_iter().for_each(|thread| thread.join().expect("a writer panicked"));
         let acknowledged = self.shared.acknowledged.lock().unwrap();
         assert!(!acknowledged.is_empty());
         for at in through {
@@ -135,7 +134,7 @@ impl Shared {
                 .expect("a socket has options");
             *connection = Some(http);
         }
-        connection.as_mut().expect("just made").put(key, "x").ok()?.ok()
+        connection.as_mut().expect("just created").put(key, "x").ok()?.ok()
     }
 
     fn acknowledge(&self, key: String, revision: i64) {

@@ -1,5 +1,6 @@
-//! A corpus of certificates, good and bad, made by `openssl`. cored must accept exactly those that etcd accepts, from clients
-//! and from servers, except for weak keys. Members use the same two verifiers for each other.
+//! A corpus of valid and invalid certificates generated with `openssl`. cored must accept exactly
+//! those that etcd accepts, from both clients and servers, except for weak keys. Peer connections
+//! use the same two verifiers.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,8 +8,8 @@ use std::process::Command;
 use crate::Subject;
 use crate::common::{self, Server};
 
-/// Shell functions that make certificates. Each writes `NAME.key`, `NAME.crt` and `NAME.chain`, which has the intermediates.
-/// `KEY`, `SUBJECT` and `SIGN` change the options of `openssl`.
+/// Shell functions that generate certificates. Each writes `NAME.key`, `NAME.crt` and `NAME.chain`
+/// (the intermediates). `KEY`, `SUBJECT` and `SIGN` override the `openssl` options.
 const TOOLS: &str = r#"
 HOST=subjectAltName=IP:127.0.0.1 CA=basicConstraints=critical,CA:TRUE
 issue() { # NAME ISSUER EXTENSION…; without extensions it has version 1, before OpenSSL 3.2
@@ -26,7 +27,7 @@ leaf() { issue leaf $ISSUER "$@"; }
 ISSUER=../common/root N=0
 "#;
 
-/// In which roles a certificate is accepted.
+/// The roles in which a certificate is accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Valid {
     Both,
@@ -110,7 +111,8 @@ const CORPUS: &[(&str, Valid, &str)] = &[
     ("critical-directory-constraint", Neither, "intermediate $CA 'nameConstraints=critical,permitted;dirName:d\\n[d]\\nO=x'; leaf $HOST"),
 ];
 
-/// The common root, the certificate that the servers start with, and a CRL with the serial number 200.
+/// The common root, the certificate that the servers start with, and a CRL with the serial number
+/// 200.
 const COMMON: &str = "root $CA; leaf $HOST; SIGN='-set_serial 200' issue revoked root $HOST
     printf '[ca]\\ndefault_ca=ca\\ndatabase=index\\ndefault_md=sha256\\ncrlnumber=number\\n' > ca.cnf; : > index; echo 01 > number
     openssl ca -config ca.cnf -cert root.crt -keyfile root.key -revoke revoked.crt
@@ -130,7 +132,8 @@ fn exactly_the_valid_certificates_are_accepted(subject: Subject) {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Presents each certificate to a server, and lets the server present it to its own client. Returns the wrong results.
+/// Tests each certificate as a client certificate and as a server certificate. Returns the
+/// mismatches.
 fn check(subject: Subject, corpus: &Path) -> Vec<String> {
     let is_etcd = subject == Subject::Etcd;
     let ctl = match subject {
@@ -166,7 +169,7 @@ fn check(subject: Subject, corpus: &Path) -> Vec<String> {
             wrong.push(format!("{kind} from a client: {output}"));
         }
     }
-    // cored does not load a weak key of its own.
+    // cored does not load a weak key as its own.
     for &(kind, valid, _) in CORPUS.iter().filter(|it| is_etcd || it.0 != "rsa-1024") {
         serve(kind);
         // The clients retry a rejected certificate until their timeout.

@@ -1,4 +1,5 @@
-//! Flags, environment variables and configuration files. The cases are in the folder `configs`, in this format:
+//! Flags, environment variables and configuration files. The cases are in the `configs` directory,
+//! in this format:
 //!
 //! ```text
 //! == a title                           begins a case; `#` begins a comment
@@ -12,9 +13,10 @@
 //! cored: exit TEXT                     an expectation for one server only; likewise `etcd:`
 //! ```
 //!
-//! The server runs in a new directory, `$DIR`. That has `ca.crt`, and `NAME.crt` and `NAME.key` for `server`, `alice` and
-//! `mallory`, whom `revoked.crl` lists. `$CLIENT`, `$PEER`, `$METRICS` and `$HTTP` are free ports. A request to `/v3/…` is a
-//! put. Requests to `[::1]` are left out on a machine without IPv6.
+//! The server runs in a new directory, `$DIR`, which contains `ca.crt` and a `NAME.crt` and
+//! `NAME.key` for `server`, `alice` and `mallory`. `revoked.crl` lists mallory. `$CLIENT`, `$PEER`,
+//! `$METRICS` and `$HTTP` are free ports. A request to `/v3/…` is a put. Requests to `[::1]` are
+//! skipped on a machine without IPv6.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -49,7 +51,8 @@ fn flags(subject: Subject) {
     run_all(subject, include_str!("configs/flags.txt"));
 }
 
-/// As in the chart: members listen on `0.0.0.0`, have only IPv6 addresses, and check each other's certificates.
+/// As in the Helm chart, members listen on `0.0.0.0`, have only IPv6 addresses, and verify each
+/// other's certificates.
 fn an_ipv6_only_cluster_forms(subject: Subject) {
     if !has_ipv6() {
         return common::left_out("the address ::1");
@@ -175,7 +178,7 @@ fn expect_response(process: &mut Process, directory: &Path, authority: &Authorit
             assert_ne!(status, "none", "{probe}: {text}");
             has_status(&text, status) && text.contains(part)
         }
-        // A server that does not listen yet has rejected nobody.
+        // "Connection refused" only means that the server is not listening yet.
         Err(error) => {
             use io::ErrorKind::{ConnectionRefused, WouldBlock};
             status == "none" && !matches!(error.kind(), ConnectionRefused | WouldBlock)
@@ -183,7 +186,8 @@ fn expect_response(process: &mut Process, directory: &Path, authority: &Authorit
     });
 }
 
-/// Polls, because a case may send the log anywhere. Panics with the server's output if it exits first.
+/// Polls, because a case may send the log anywhere. Panics with the server's output if it exits
+/// first.
 fn wait_for(process: &mut Process, what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
@@ -195,7 +199,7 @@ fn wait_for(process: &mut Process, what: &str, mut holds: impl FnMut() -> bool) 
     }
 }
 
-/// Returns the whole response, with its head.
+/// Returns the raw response, including its headers.
 fn request(url: &str, authority: &Authority, pair: Option<&Pair>) -> io::Result<String> {
     let (scheme, rest) = url.split_once("://").expect("a URL");
     let (address, path) = rest.split_once('/').expect("a path");
@@ -214,7 +218,7 @@ fn exchange(mut stream: impl Read + Write, path: &str) -> io::Result<String> {
     let headers = format!("host: localhost\r\nconnection: close\r\ncontent-length: {}", body.len());
     stream.write_all(format!("{verb} /{path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())?;
     let mut response = Vec::new();
-    // A server may close the connection without ending TLS.
+    // A server may close the connection without a TLS close_notify.
     match stream.read_to_end(&mut response) {
         outcome if response.is_empty() => {
             Err(outcome.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))

@@ -1,5 +1,5 @@
-//! What operators bring from etcd must work unchanged with cored. Every case runs against both servers, so an
-//! expectation that is wrong about etcd fails, too.
+//! Existing etcd configurations and procedures must work unchanged with cored. Every case runs
+//! against both servers, so a wrong expectation about etcd fails too.
 //!
 //! ```sh
 //! cargo test --test drop_in                 # cored
@@ -43,7 +43,8 @@ enum Subject {
 }
 
 impl Subject {
-    /// The server's binary. Panics if etcd is missing: a test that was asked for never passes silently.
+    /// The server's binary. Panics if etcd is missing, so that a requested test never passes
+    /// silently.
     fn binary(self) -> PathBuf {
         let built = || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
         let binary = match self {

@@ -1,4 +1,5 @@
-//! Shell commands that operators run on a data directory, and replacing one server by the other on the same directory.
+//! Operator runbooks that manipulate a data directory, including switching between etcd and cored
+//! on the same directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,9 +10,10 @@ use crate::Subject;
 use crate::common::http::{b64, number};
 use crate::common::{Http, Place, Process, READY, Server};
 
-on_both!(runbooks_give_the_data_that_the_operator_asked_for, member_is_swapped_before_the_stop);
+on_both!(runbooks_yield_the_expected_data, the_member_directory_can_be_swapped_while_running);
 
-/// Commands for a stopped member. Its key was `saved` in the snapshot `backup`, and is `later` now.
+/// Commands to run on a stopped member, whose key is `saved` in the snapshot `backup` and `later`
+/// in its data directory.
 struct Runbook {
     script: &'static str,
     /// Whether the member has `--wal-dir wal` before and after.
@@ -57,7 +59,7 @@ const RUNBOOKS: &[Runbook] = &[
 ];
 
 impl Subject {
-    /// `etcdctl` or `etcdutl`, or what takes its place.
+    /// The path of `etcdctl` or `etcdutl`, or of cored's replacement for it.
     fn tool(self, name: &str) -> PathBuf {
         match self {
             Subject::Cored => env!("CARGO_BIN_EXE_coredctl").into(),
@@ -66,7 +68,8 @@ impl Subject {
     }
 }
 
-/// Runs a script next to the data directory. It can call `ctl`, and `restore DIR FLAGS…` for the file `backup`.
+/// Runs a script next to the data directory. It can call `ctl`, and `restore DIR FLAGS…` for the
+/// file `backup`.
 fn shell(tools: Subject, place: &Place, script: &str) {
     let (client, peer) = (place.client, format!("http://127.0.0.1:{}", place.peer));
     let functions = format!(
@@ -79,8 +82,8 @@ fn shell(tools: Subject, place: &Place, script: &str) {
     let mut command = Command::new("sh");
     command.arg("-ec").arg(format!("{functions}\n{script}")).current_dir(place.directory.path());
     command.env("CTL", tools.tool("etcdctl")).env("UTL", tools.tool("etcdutl"));
-    let (status, said) = Process::spawn(&mut command).end();
-    assert!(status.success(), "{script}\n{said}");
+    let (status, output) = Process::spawn(&mut command).end();
+    assert!(status.success(), "{script}\n{output}");
 }
 
 fn wal_flag(place: &Place, has_wal_dir: bool) -> Option<String> {
@@ -108,11 +111,11 @@ fn run(runbook: &Runbook, before: Subject, after: Subject) {
     server.assert_serves();
 }
 
-fn runbooks_give_the_data_that_the_operator_asked_for(subject: Subject) {
+fn runbooks_yield_the_expected_data(subject: Subject) {
     RUNBOOKS.iter().for_each(|runbook| run(runbook, subject, subject));
 }
 
-fn member_is_swapped_before_the_stop(subject: Subject) {
+fn the_member_directory_can_be_swapped_while_running(subject: Subject) {
     let mut server = member_with_backup(subject, false);
     shell(subject, &server.place, SWAP);
     server.stop();
@@ -120,9 +123,9 @@ fn member_is_swapped_before_the_stop(subject: Subject) {
     assert_eq!(server.get("key").as_deref(), SAVED);
 }
 
-/// What etcd serves after these depends on when it last took a Raft snapshot.
+/// Only for cored: what etcd serves after these depends on when it last took a Raft snapshot.
 #[test]
-fn half_a_restore_is_an_error() {
+fn a_partial_restore_is_rejected() {
     for (script, has_wal_dir) in [
         ("cp backup data.etcd/member/snap/db", false),
         ("restore new; cp -r new/member data.etcd", false),
@@ -134,10 +137,10 @@ fn half_a_restore_is_an_error() {
         server.stop();
         shell(Subject::Cored, &server.place, script);
         let flag = wal_flag(&server.place, has_wal_dir);
-        // A supervisor tries again.
+        // Start twice, as a supervisor would.
         for _ in 0..2 {
-            let (status, said) = Process::spawn(server.place.command().args(&flag)).end();
-            assert!(matches!(status.code(), Some(15 | 18)), "{script}: {said}");
+            let (status, output) = Process::spawn(server.place.command().args(&flag)).end();
+            assert!(matches!(status.code(), Some(15 | 18)), "{script}: {output}");
         }
     }
 }
@@ -148,7 +151,7 @@ fn cored_continues_after_every_runbook_of_etcd() {
     RUNBOOKS.iter().for_each(|runbook| run(runbook, Subject::Etcd, Subject::Cored));
 }
 
-/// Everything that clients can see of a member, as far as it does not depend on the server.
+/// The client-visible state of a member that is independent of the server implementation.
 fn state(server: &Server) -> Vec<Value> {
     let call = |path| server.call(path, &json!({})).1;
     let (hash, leases) = (call("/v3/maintenance/hashkv"), call("/v3/lease/leases"));
@@ -166,7 +169,7 @@ fn checksums(directory: &Path) -> String {
 
 #[test]
 #[ignore = "needs an etcd"]
-fn the_binary_is_replaced_and_the_logged_commands_go_back() {
+fn cored_replaces_etcd_in_place_and_the_logged_commands_roll_back() {
     // The last entries in the WAL change no key.
     for (script, has_wal_dir) in [
         ("ctl compact 2; ctl user add u:p; ctl lease grant 900", false),
@@ -175,24 +178,25 @@ fn the_binary_is_replaced_and_the_logged_commands_go_back() {
         let mut server = member_with_backup(Subject::Etcd, has_wal_dir);
         let flag = wal_flag(&server.place, has_wal_dir);
         shell(Subject::Etcd, &server.place, script);
-        let of_etcd = state(&server);
+        let etcd_state = state(&server);
 
-        let beside = Place::new();
-        let mut early = crate::common::command(&server.place.data(), beside.client, beside.peer);
-        let (status, said) = Process::spawn(early.args(&flag)).end();
-        assert_eq!(status.code(), Some(13), "etcd is running: {said}");
+        let other_ports = Place::new();
+        let mut early =
+            crate::common::command(&server.place.data(), other_ports.client, other_ports.peer);
+        let (status, output) = Process::spawn(early.args(&flag)).end();
+        assert_eq!(status.code(), Some(13), "etcd is running: {output}");
 
         server.stop();
         server.place.binary = Subject::Cored.binary();
         server.start_again_with(|command| _ = command.args(&flag));
-        assert_eq!(state(&server), of_etcd);
+        assert_eq!(state(&server), etcd_state);
         server.put("key", "of cored");
         let (_, log) = server.stop();
 
         server.place.binary = Subject::Etcd.binary();
         let before = checksums(server.place.directory.path());
-        let (status, said) = Process::spawn(server.place.command().args(&flag)).end();
-        assert!(!status.success() && !said.contains(READY), "{said}");
+        let (status, output) = Process::spawn(server.place.command().args(&flag)).end();
+        assert!(!status.success() && !output.contains(READY), "{output}");
         assert_eq!(checksums(server.place.directory.path()), before);
 
         let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -200,12 +204,12 @@ fn the_binary_is_replaced_and_the_logged_commands_go_back() {
             lines.filter_map(|it| it["go-back"].as_str().map(String::from)).collect();
         shell(Subject::Etcd, &server.place, &commands);
         server.start_again_with(|command| _ = command.args(&flag));
-        assert_eq!(state(&server), of_etcd);
+        assert_eq!(state(&server), etcd_state);
     }
 }
 
 #[test]
-fn a_unix_peer_url_does_not_prevent_a_start() {
+fn a_unix_peer_url_does_not_prevent_startup() {
     let mut server = member_with_backup(Subject::Cored, false);
     let socket =
         format!("--listen-peer-urls=unix://{}/peer", server.place.directory.path().display());
@@ -236,15 +240,15 @@ fn nothing_is_converted_if_a_certificate_is_rejected() {
             format!("--{prefix}cert-file=weak.crt"),
             format!("--{prefix}key-file=weak.key"),
         ]);
-        let (status, said) = Process::spawn(&mut command).end();
-        assert!(!status.success() && said.contains("1024 bits"), "{said}");
+        let (status, output) = Process::spawn(&mut command).end();
+        assert!(!status.success() && output.contains("1024 bits"), "{output}");
         assert_eq!(checksums(&place.data()), before, "{side}");
     }
 }
 
 #[test]
 #[ignore = "needs an etcd"]
-fn the_printed_commands_move_a_directory_that_is_not_converted() {
+fn the_printed_commands_migrate_a_directory_that_cannot_be_converted() {
     let mut server = member_with_backup(Subject::Etcd, true);
     let flag = wal_flag(&server.place, true);
     let script =
@@ -253,11 +257,11 @@ fn the_printed_commands_move_a_directory_that_is_not_converted() {
     server.stop();
     server.place.binary = Subject::Cored.binary();
     let before = checksums(server.place.directory.path());
-    let (status, said) = Process::spawn(server.place.command().args(&flag)).end();
-    assert_eq!(status.code(), Some(15), "{said}");
+    let (status, output) = Process::spawn(server.place.command().args(&flag)).end();
+    assert_eq!(status.code(), Some(15), "{output}");
     assert_eq!(checksums(server.place.directory.path()), before);
 
-    let commands = said.rsplit_once("coredctl snapshot restore").expect("commands").1;
+    let commands = output.rsplit_once("coredctl snapshot restore").expect("commands").1;
     let commands = commands.split('"').next().expect("their end");
     shell(Subject::Cored, &server.place, &format!("\"$UTL\" snapshot restore {commands}"));
     server.start_again_with(|command| _ = command.args(&flag));
@@ -279,7 +283,7 @@ fn members_that_etcdutl_restored_form_a_cluster_if_they_have_the_same_state() {
             backup.display()
         );
         shell(Subject::Etcd, &places[at], &script);
-        // As with etcd, the membership is that of the restore, not that of the flags.
+        // As with etcd, the membership comes from the restore, not from the flags.
         Process::spawn(places[at].command().args(["--cores", "1"]))
     };
     let wait = |member: &Process, text| {

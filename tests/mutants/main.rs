@@ -1,13 +1,14 @@
-//! Mutants: changes of the engine that violate one of the rules in `docs/design.md`. The simulation
-//! must find each of them. The text that a mutant replaces must occur exactly once in its file, inside
-//! a function; a test checks that.
+//! Mutation tests. Each mutant changes the engine to violate one of the rules in `docs/design.md`,
+//! and the simulation must detect it. The text that a mutant replaces must occur exactly once in
+//! its file, inside a function; a test checks that.
 //!
-//! All mutants share one build. In a copy of the sources, the function of each begins with its changed
-//! body, which runs only if the variable `CORED_MUTANT` has the mutant's name (*mutant schemata*: Untch,
+//! All mutants share one build. In a copy of the sources, each mutated function starts with its
+//! mutated body, which runs only if `CORED_MUTANT` names that mutant (*mutant schemata*: Untch,
 //! Offutt and Harrold, 1993).
 //!
-//! `cargo test --test mutants -- --ignored --nocapture` runs all of them. For some, set
-//! `CORED_MUTANTS='part of a name,part of another'`.
+//! `cargo test --test mutants -- --ignored
+//! --nocapture` runs all of them. To select some, set `CORED_MUTANTS='part of a name,part of
+//! another'`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +32,7 @@ const SIMULATIONS: [(&[&str], &[Mutant]); 6] = [
     (&["--load", "--members", "3", "--seeds", "16"], load::OF_CLUSTER),
 ];
 
-/// Modules that the simulation does not need. Without them, builds are faster.
+/// Modules that the simulation does not need, omitted to speed up the build.
 const LEFT_OUT: &[&str] = &[
     "metrics", "api", "front", "node", "storage", "ctl", "peer", "tls", "runtime", "client", "dns",
     "follow", "backup",
@@ -61,7 +62,7 @@ fn the_simulation_finds_every_mutant() {
                 continue;
             };
             println!("{rule:<4} {name}: seed {seed}: {violation:.150}");
-            // The violation counts only if the mutant has caused it.
+            // Check that the seed passes without the mutant.
             let alone = [flags, &["--seed", &seed, "--seeds", "1"]].concat();
             if let Some((_, violation)) = simulate(&program, "", &alone) {
                 faults.push(format!("without a mutant, {alone:?}: {violation}"));
@@ -75,7 +76,8 @@ fn all_mutants() -> impl Iterator<Item = &'static Mutant> {
     SIMULATIONS.iter().flat_map(|(_, mutants)| *mutants)
 }
 
-/// Runs the simulation with the mutant of this name. Returns the first seed that fails, and its violation.
+/// Runs the simulation with the mutant of this name. Returns the first seed that fails, and its
+/// violation.
 fn simulate(program: &Path, name: &str, flags: &[&str]) -> Option<(String, String)> {
     let output = Command::new(program).args(flags).env("CORED_MUTANT", name).output();
     let Output { status, stdout, .. } = output.expect("the simulation starts");
@@ -84,7 +86,7 @@ fn simulate(program: &Path, name: &str, flags: &[&str]) -> Option<(String, Strin
     match (status.code(), failed) {
         (Some(0), _) => None,
         (Some(1), Some((seed, violation))) => Some((seed.into(), violation.into())),
-        _ => panic!("{name}: the simulation ended with {status}"),
+        _ => panic!("{name}: the simulation exited with {status}"),
     }
 }
 
@@ -99,7 +101,7 @@ fn changed_sources() -> BTreeMap<&'static str, String> {
         let mut text = fs::read_to_string(tree.join(file)).expect("a source file");
         let branches = mutants.iter().map(|(number, mutant)| branch(&text, *number, mutant));
         let mut branches: Vec<(usize, String)> = branches.collect();
-        // From the end, so that the other offsets stay valid.
+        // Insert from the end, so that the other offsets stay valid.
         branches.sort();
         branches.iter().rev().for_each(|(offset, branch)| text.insert_str(*offset, branch));
         (file, text)
@@ -107,7 +109,8 @@ fn changed_sources() -> BTreeMap<&'static str, String> {
     files.into_iter().map(change).collect()
 }
 
-/// The statement that runs the changed body of a mutant's function, and the offset in `text` at which it belongs.
+/// The statement that runs the changed body of a mutant's function, and the offset in `text` at
+/// which it belongs.
 fn branch(text: &str, number: usize, mutant: &Mutant) -> (usize, String) {
     let Mutant { name, file, replace, with, .. } = mutant;
     assert_eq!(text.matches(replace).count(), 1, "{name}: not exactly once in {file}");
@@ -118,7 +121,8 @@ fn branch(text: &str, number: usize, mutant: &Mutant) -> (usize, String) {
     (body.start, format!("if *crate::MUTANT == Some({number}) {{ return {{\n{changed}}}; }}\n"))
 }
 
-/// The lines between the braces of the outermost function that contains `inner`. It relies on the indentation of rustfmt.
+/// The lines between the braces of the outermost function that contains `inner`. It relies on the
+/// indentation of rustfmt.
 fn enclosing_body(text: &str, inner: Range<usize>) -> Option<Range<usize>> {
     text.match_indices("fn ").find_map(|(at, _)| {
         let line = &text[text[..at].rfind('\n').map_or(0, |end| end + 1)..at];
@@ -131,7 +135,7 @@ fn enclosing_body(text: &str, inner: Range<usize>) -> Option<Range<usize>> {
     })
 }
 
-/// The root of the crate without the modules in [`LEFT_OUT`], and with the number of the chosen mutant.
+/// The crate root without the [`LEFT_OUT`] modules, plus a static with the selected mutant's index.
 fn changed_root(text: &str) -> String {
     let is_left_out = |line: &&str| {
         let module = line.strip_prefix("pub mod ").and_then(|rest| rest.strip_suffix(';'));
@@ -155,7 +159,7 @@ fn build() -> PathBuf {
     let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let root = scratch.join("mutants");
     if root.exists() {
-        fs::remove_dir_all(&root).expect("what an earlier run left can go");
+        fs::remove_dir_all(&root).expect("the previous copy can be removed");
     }
     for name in ["src", "proto", "wal", "http2", "loadgen", "benches"] {
         copy_folder(&from.join(name), &root.join(name));
@@ -172,7 +176,7 @@ fn build() -> PathBuf {
     for (file, text) in files {
         fs::write(root.join(file), text).expect("a file of the copy");
     }
-    let target = scratch.parent().expect("it lies in the target folder");
+    let target = scratch.parent().expect("it is in the target directory");
     let output = Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--offline", "--workspace", "--features", "sim"])
         .args(["--bin", "mutant"])
@@ -186,8 +190,8 @@ fn build() -> PathBuf {
 }
 
 fn copy_folder(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         if from.is_dir() {

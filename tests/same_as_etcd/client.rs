@@ -1,5 +1,5 @@
-//! A client for one server: calls and watch streams, by gRPC or by the JSON gateway. All answers
-//! are returned as JSON.
+//! A client for one server that makes calls and opens watch streams over gRPC or the JSON gateway.
+//! All responses are returned as JSON.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::common::{Http, http};
 use crate::json;
 use crate::spelling::respelled;
 
-/// Number of connections to a server. cored assigns them to its cores in turn.
+/// Connections per server. cored assigns them to its cores round-robin.
 const CONNECTIONS: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +65,8 @@ pub fn request_json(name: &str, message: &[u8]) -> Value {
     json::of(message, shape::find(method(name).input).expect("a message of the API"))
 }
 
-/// The JSON of a message as it is sent. For the gateway, in one of several equivalent forms.
+/// The JSON of a message as it is sent. For the gateway, this is one of several equivalent
+/// spellings.
 pub fn sent_json(protocol: Protocol, name: &str, message: &[u8]) -> Value {
     let request = request_json(name, message);
     if protocol == Protocol::Gateway { respelled(name, message, request) } else { request }
@@ -78,7 +79,7 @@ fn response_json(name: &str, message: &[u8]) -> Value {
 /// Connections to one server.
 pub struct Client {
     port: u16,
-    /// How long to wait for an answer.
+    /// The response timeout.
     patience: Duration,
     protocol: Protocol,
     connections: Vec<SendRequest<Bytes>>,
@@ -97,7 +98,7 @@ impl Client {
         Client { port, patience, protocol, connections, http }
     }
 
-    /// Sends a message and returns the complete answer: `{"messages": [..]}`, and the error if
+    /// Makes a call and returns the complete response: `{"messages": [..]}`, plus the error if
     /// there was one.
     pub async fn call(&mut self, connection: usize, name: &str, message: &[u8]) -> Value {
         if self.protocol == Protocol::Gateway {
@@ -111,7 +112,7 @@ impl Client {
         let reply = match reply {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => return json!({"broken": error.to_string()}),
-            Err(_) => return json!({"broken": "no answer"}),
+            Err(_) => return json!({"broken": "no response"}),
         };
         let messages = reply.messages.iter().map(|message| response_json(name, message));
         let messages: Vec<Value> = messages.collect();
@@ -191,17 +192,17 @@ impl Stream {
         requests.send_data(frame(0, message), false).expect("an open stream");
     }
 
-    /// The next response. `Err` if the stream ends or after a timeout.
+    /// The next response. Fails if the stream closes or on timeout.
     pub async fn next(&mut self) -> Result<Value, String> {
         match self {
             Stream::Lines(lines) => {
                 let line = lines.next().map_err(|error| error.to_string())?;
-                Ok(line.ok_or("the stream ended")?["result"].take())
+                Ok(line.ok_or("the stream closed")?["result"].take())
             }
             Stream::Grpc { patience, response, body, rest, .. } => {
                 match timeout(*patience, next_message(response, body, rest)).await {
                     Ok(message) => Ok(response_json("Watch/Watch", &message?)),
-                    Err(_) => Err("nothing came".to_owned()),
+                    Err(_) => Err("timed out".to_owned()),
                 }
             }
         }
@@ -225,7 +226,7 @@ async fn next_message(
                 return Ok(rest.split_to(len).freeze());
             }
         }
-        let chunk = body.data().await.ok_or("the stream ended")?;
+        let chunk = body.data().await.ok_or("the stream closed")?;
         let chunk = chunk.map_err(|error| error.to_string())?;
         let _ = body.flow_control().release_capacity(chunk.len());
         rest.extend_from_slice(&chunk);

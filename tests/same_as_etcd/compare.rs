@@ -1,12 +1,12 @@
-//! Removes from an answer what may differ between two servers that behave alike. Everything else
-//! must be equal.
+//! Normalizes responses by removing what may legitimately differ between two servers. Everything
+//! else must be equal.
 
 use cored_proto::etcdserverpb as pb;
 use pb::range_request::SortTarget;
 use prost::Message;
 use serde_json::{Value, json};
 
-/// An answer to `request`, a call of the method `name`, without the parts that may differ.
+/// Normalizes the response to `request`, a call of the method `name`.
 pub fn comparable(name: &str, request: &[u8], mut answer: Value) -> Value {
     without_identity(&mut answer);
     if name.starts_with("KV/") {
@@ -16,7 +16,7 @@ pub fn comparable(name: &str, request: &[u8], mut answer: Value) -> Value {
         return answer;
     };
     match name {
-        // In a long answer, cored writes the count before the keys.
+        // In a large response, cored writes the count before the keys.
         "KV/Range" => messages.iter_mut().for_each(|message| {
             let Value::Object(fields) = message else { return };
             let mut found = std::mem::take(fields);
@@ -28,14 +28,14 @@ pub fn comparable(name: &str, request: &[u8], mut answer: Value) -> Value {
         "KV/RangeStream" => {
             *messages = merged(messages);
             let range = pb::RangeRequest::decode(request).expect("just encoded");
-            // etcd reads each part from the last key of the part before. If a part is not sorted by
-            // key, keys are repeated or missing, and the count is useless.
+            // etcd starts each chunk at the previous chunk's last key. Unless chunks are sorted by
+            // key, keys are duplicated or missed, and the count is meaningless.
             if range.sort_target() != SortTarget::Key {
                 messages.iter_mut().for_each(|message| remove(message, "count"));
             }
         }
-        // The remaining time depends on the time of the request, and etcd's order of leases depends
-        // on it. etcd returns the keys of a lease in the random order of a Go map.
+        // The remaining TTL depends on timing, and so does etcd's order of leases. etcd returns a
+        // lease's keys in random Go map order.
         "Lease/LeaseTimeToLive" => messages.iter_mut().for_each(|message| {
             if message["TTL"] != "-1" {
                 remove(message, "TTL");
@@ -48,7 +48,7 @@ pub fn comparable(name: &str, request: &[u8], mut answer: Value) -> Value {
     answer
 }
 
-/// Removes the ids of cluster and member and the Raft term from all headers.
+/// Removes the cluster ID, member ID and Raft term from all headers.
 pub fn without_identity(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -76,7 +76,7 @@ fn without_leases_of_keys_only(value: &mut Value) {
     }
 }
 
-/// Joins the parts of a streamed range.
+/// Merges the chunks of a streamed range.
 fn merged(pieces: &[Value]) -> Vec<Value> {
     let Some(last) = pieces.last() else { return Vec::new() };
     let mut whole = last["range_response"].clone();
@@ -93,7 +93,7 @@ fn remove(message: &mut Value, field: &str) {
 }
 
 fn sort(list: &mut Value) {
-    // Reading an absent list has changed it to null, in both answers.
+    // Indexing an absent list has inserted null, in both responses alike.
     if let Value::Array(list) = list {
         list.sort_by_key(ToString::to_string);
     }

@@ -1,5 +1,5 @@
-//! Converts messages of the API to the JSON of etcd's gateway. Requests to the gateway are sent in
-//! this form, and the answers of gRPC and of the gateway are compared in it.
+//! Converts API messages to the JSON of etcd's gateway. Gateway requests are sent in this form, and
+//! both gRPC and gateway responses are compared in it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -46,7 +46,7 @@ fn scalar(number: u64, field: &Field) -> Value {
             let known = names.values.iter().find(|value| value.1 == number);
             known.map_or(json!(number), |(name, _)| json!(name))
         }
-        other => panic!("{} is no number but {other:?}", field.name),
+        other => panic!("{} is not a number but {other:?}", field.name),
     }
 }
 
@@ -65,7 +65,7 @@ fn composite(mut bytes: &[u8], field: &Field) -> Vec<Value> {
     }
 }
 
-/// Decodes keys and values to text, for readers.
+/// Decodes keys and values to text, for display.
 pub fn readable(value: &Value) -> Value {
     let text = |value: &Value| match value.as_str().map(|text| STANDARD.decode(text)) {
         Some(Ok(bytes)) if bytes.len() > 100 => json!(format!("({} bytes)", bytes.len())),

@@ -1,13 +1,14 @@
-//! Sends the same random requests to etcd and to cored, and compares whole answers, errors and
-//! events.
+//! Differential test: sends the same random requests to etcd and cored, and compares complete
+//! responses, errors and events.
 //!
-//! Each round starts two new servers. In every second round, cored has the keys in several shards.
-//! When an answer differs, the round is repeated with fewer and fewer requests before it, and the
-//! remaining ones are printed. Needs an etcd 3.7: `CORED_TEST_ETCD=/path/to/etcd`, or the one that
-//! `tests/clients/run` has built.
+//! Each round starts two new servers. In every second round, cored's keys span several shards. When
+//! a response differs, the round is shrunk to fewer and fewer requests, and those remaining are
+//! printed. Needs etcd 3.7: `CORED_TEST_ETCD=/path/to/etcd`, or the one built by
+//! `tests/clients/run`.
 //!
-//! Where etcd breaks its own promises, cored differs (`docs/etcd.md`). Two such cases need a follower or a lease that ends
-//! during a call, so they are not compared here: comparisons without operations, and `Campaign`.
+//! cored differs where etcd violates its own guarantees (`docs/etcd.md`). Two such cases need a
+//! follower or a lease that expires during a call, so they are not compared here: transactions with
+//! only compares, and `Campaign`.
 //!
 //! ```sh
 //! cargo test --test same_as_etcd -- --ignored --nocapture
@@ -31,10 +32,10 @@ use std::time::Duration;
 use client::Protocol;
 use pair::{Difference, Pair};
 
-/// How long to wait for an answer.
+/// The response timeout.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The same after a difference was found. Often the difference is a missing answer.
+/// The timeout while shrinking. It is short because the difference is often a missing response.
 const SHORT_PATIENCE: Duration = Duration::from_secs(2);
 
 #[test]
@@ -58,21 +59,21 @@ fn compare_with_etcd(protocol: Protocol, requests: usize) {
         return runner.explain(seed, &steps, runner.run(seed, &steps, PATIENCE));
     }
     let first = common::count("CORED_SAME_SEED", 1) as u64;
-    let mut asked = 0;
+    let mut sent = 0;
     for seed in first.. {
         let steps: Vec<u64> = (0..requests::STEPS).collect();
         let run = runner.run(seed, &steps, PATIENCE);
-        asked += run.transcript.len();
+        sent += run.transcript.len();
         if let Some(difference) = &run.difference {
             println!("seed {seed} differs at step {}: {difference:?}", run.done);
             let (steps, run) = runner.shrink(seed, &steps, run);
             return runner.explain(seed, &steps, run);
         }
-        if asked >= requests {
+        if sent >= requests {
             break;
         }
     }
-    println!("{asked} requests by {protocol:?}, no difference");
+    println!("{sent} requests by {protocol:?}, no difference");
 }
 
 /// The result of some steps.
@@ -89,7 +90,7 @@ struct Runner {
 }
 
 impl Runner {
-    /// Executes these steps of a seed on new servers until an answer differs.
+    /// Runs these steps of a seed on new servers until a response differs.
     fn run(&self, seed: u64, steps: &[u64], patience: Duration) -> Run {
         common::grpc::runtime().block_on(async {
             let is_divided = seed % 2 == 1;
@@ -109,7 +110,7 @@ impl Runner {
         })
     }
 
-    /// Removes steps as long as an answer still differs: first half of them at a time, then fewer.
+    /// Removes steps while a response still differs, starting with half of them at a time.
     fn shrink(&self, seed: u64, steps: &[u64], mut run: Run) -> (Vec<u64>, Run) {
         let mut steps = steps[..steps.len().min(run.done + 1)].to_vec();
         let mut size = steps.len().div_ceil(2);
@@ -133,13 +134,13 @@ impl Runner {
         }
     }
 
-    /// Panics with the difference and the command line that repeats it.
+    /// Panics with the difference and the command line that reproduces it.
     fn explain(&self, seed: u64, steps: &[u64], run: Run) {
         let Some(difference) = run.difference else { return println!("no difference") };
         let Difference { etcd, cored } = *difference;
         let steps: Vec<String> = steps.iter().map(ToString::to_string).collect();
         panic!(
-            "the last of these requests is answered in another way ({:?}; below /v3/, as JSON):\n{}\n\n \
+            "the responses to the last of these requests differ ({:?}; below /v3/, as JSON):\n{}\n\n \
              etcd: {etcd}\ncored: {cored}\n\nCORED_SAME_STEPS={seed}:{}",
             self.protocol,
             run.transcript.join("\n"),

@@ -1,9 +1,8 @@
-//! Sends the same requests to two servers, one after the other, and reports the first answer that
-//! differs.
+//! Sends the same sequence of requests to two servers and reports the first response that differs.
 //!
-//! The time at which events of watchers arrive differs, so they are compared only at some points
-//! ([`Pair::settle`]). A watcher of all keys on etcd tells how many events each other watcher must
-//! receive.
+//! Watch events arrive at different times on the two servers, so they are only compared at certain
+//! points ([`Pair::settle`]). A watcher of all keys on etcd determines how many events every other
+//! watcher must receive.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -33,13 +32,14 @@ use crate::compare::{comparable, without_identity};
 use crate::json::readable;
 use crate::requests::{Known, Request, STREAMS, TXN_OPS_MAX};
 
-/// Stands for all watchers of a stream.
+/// The watch ID that refers to all watchers of a stream.
 const ALL: i64 = -1;
 
-/// The first key of each range, and the lane that owns it, when cored has the keys in several shards.
+/// The first key of each range, and the lane that owns it, when cored has the keys in several
+/// shards.
 const RANGES: [(&str, u16); 4] = [("", 0), ("a/2", 1), ("c", 2), ("f", 3)];
 
-/// The two answers to the last request of the transcript.
+/// The two responses to the last request in the transcript.
 #[derive(Debug)]
 pub struct Difference {
     pub etcd: Value,
@@ -53,17 +53,17 @@ struct Side {
     streams: [Option<Listening>; STREAMS],
 }
 
-/// A watch stream, and its responses that were not compared yet.
+/// A watch stream, and its responses that have not been compared yet.
 struct Listening {
     stream: Stream,
-    /// Responses to messages of the client.
+    /// Responses to the client's create and cancel requests.
     control: VecDeque<Value>,
     /// The events of each watcher. Also cancellations by a compaction, and progress (under
     /// [`ALL`]).
     events: BTreeMap<i64, Vec<Value>>,
 }
 
-/// A watcher, in the state that both servers should have.
+/// The state that a watcher should have on both servers.
 struct Watched {
     range: KeyRange,
     puts: bool,
@@ -71,11 +71,11 @@ struct Watched {
     start: i64,
     /// The first revision whose events were not compared yet.
     next: i64,
-    /// Its start was already compacted when it was created. It receives one response about that and
-    /// no events.
+    /// Its start revision was already compacted when it was created, so it receives one
+    /// cancellation and no events.
     compacted: bool,
-    /// Whether it has certainly read the history. etcd needs up to 100 ms for that, and only an
-    /// event shows that it has finished.
+    /// Whether it has definitely caught up on history. etcd takes up to 100 ms for that, and only
+    /// an event proves it.
     caught_up: bool,
 }
 
@@ -97,7 +97,7 @@ pub struct Pair {
     changes: Listening,
     protocol: Protocol,
     calls: usize,
-    /// All requests so far, in a form that can be read and typed.
+    /// All requests so far, in a readable and replayable form.
     pub transcript: Vec<String>,
 }
 
@@ -149,7 +149,7 @@ impl Pair {
         }
     }
 
-    /// Sends a request to both servers and compares the answers.
+    /// Sends a request to both servers and compares the responses.
     pub async fn ask(&mut self, request: Request) -> Result<(), Box<Difference>> {
         match request {
             Request::Call(name, message) => self.call(name, &message).await,
@@ -166,9 +166,9 @@ impl Pair {
             self.prepare_compaction().await?;
         }
         if name == "Maintenance/HashKV" && self.digested.contains(&hash_revision(message)) {
-            // etcd returns hashes that it has stored during compactions: also if the revision has
-            // been compacted since, and for revision 0 instead of the newest. It does so until it
-            // restarts or after ten more compactions.
+            // For these revisions, etcd returns the hash it stored during compaction, even if the
+            // revision has since been compacted, and for revision 0 instead of the latest. It does
+            // so until it restarts or has done ten more compactions.
             return Ok(());
         }
         self.note(name, message);
@@ -253,13 +253,14 @@ impl Pair {
             }
             _ => {
                 let watched = &self.watched[at];
-                let told = |watcher: &Watched| watcher.is_due(self.known) && !watcher.compacted;
-                if !watched.is_empty() && watched.values().all(told) {
+                let gets_progress =
+                    |watcher: &Watched| watcher.is_due(self.known) && !watcher.compacted;
+                if !watched.is_empty() && watched.values().all(gets_progress) {
                     return self.compare_events(at, &[(ALL, 1)].into()).await;
                 }
-                // There is no answer to this progress request. Later requests must not change that.
-                // Messages of a stream are processed in order, so send one that is refused: its
-                // answer shows that the progress request was processed.
+                // This progress request gets no response, and later requests must not change that.
+                // A stream's messages are processed in order, so send an invalid one: its response
+                // proves that the progress request was processed.
                 let refused = pb::WatchCreateRequest { start_revision: -1, ..Default::default() };
                 let refused = RequestUnion::CreateRequest(refused);
                 let bytes = pb::WatchRequest { request_union: Some(refused) }.encode_to_vec();
@@ -295,7 +296,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Cancels all watchers of a stream, which shows unexpected events, and closes it.
+    /// Cancels all watchers of a stream, which flushes any unexpected events, and closes it.
     async fn end_watch(&mut self, at: usize) -> Result<(), Box<Difference>> {
         if self.etcd.streams[at].is_none() {
             return Ok(());
@@ -320,7 +321,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Waits until every watcher has received all events up to the newest revision, and compares
+    /// Waits until every watcher has received all events up to the latest revision, and compares
     /// them.
     async fn settle(&mut self) -> Result<(), Box<Difference>> {
         self.read_changes().await;
@@ -343,13 +344,13 @@ impl Pair {
         Ok(())
     }
 
-    /// Reads the changes up to the newest revision.
+    /// Reads the changes up to the latest revision.
     async fn read_changes(&mut self) {
         while self.log.last().map_or(self.known.compacted.max(1), |last| last.revision)
             < self.known.revision
         {
             let owed = [(0, 1)].into();
-            let events = self.changes.events(&owed).await.remove(&0).expect("etcd tells changes");
+            let events = self.changes.events(&owed).await.remove(&0).expect("etcd reports changes");
             self.log.extend(events.iter().map(|event| Change {
                 revision: number(&event["kv"]["mod_revision"]),
                 key: STANDARD.decode(event["kv"]["key"].as_str().expect("a key")).expect("base64"),
@@ -379,7 +380,7 @@ impl Pair {
     }
 
     fn compare(&self, etcd: &Value, cored: &Value) -> Result<(), Box<Difference>> {
-        // Compare text, so that the order of fields counts.
+        // For the gateway, compare the text so that field order matters.
         let same = match self.protocol {
             Protocol::Grpc => etcd == cored,
             Protocol::Gateway => {
@@ -406,8 +407,8 @@ impl Pair {
     }
 }
 
-/// Makes the data directory of a server: an empty store whose keys belong to several lanes. In a
-/// directory that the server makes, lane 0 owns all keys until the load is high.
+/// Creates a data directory with an empty store whose key space is split across several lanes. In a
+/// directory that the server creates, lane 0 owns all keys until the load is high.
 fn divide(command: &Command) {
     let flags = command.get_args().map(|flag| flag.to_str().expect("text").to_owned());
     let (config, _) = config::read(flags, [], 1).expect("valid flags");
@@ -449,7 +450,7 @@ impl Listening {
         Listening { stream, control: VecDeque::new(), events: BTreeMap::new() }
     }
 
-    /// The next response to a message of the client.
+    /// The next response to a create or cancel request.
     async fn control(&mut self) -> Value {
         loop {
             if let Some(answer) = self.control.pop_front() {
@@ -478,7 +479,7 @@ impl Listening {
         let id = number(&response["watch_id"]);
         let is_control = response["created"] == true || response["canceled"] == true;
         if let Some(Value::Array(events)) = response.get_mut("events") {
-            // The server decides which revisions it sends together in a response.
+            // Flatten the events, since servers may batch revisions differently.
             self.events.entry(id).or_default().append(events);
         } else if is_control && response.get("compact_revision").is_none() {
             self.control.push_back(response);
@@ -490,7 +491,7 @@ impl Listening {
 }
 
 impl Watched {
-    /// Whether the newest revision has reached its start.
+    /// Whether the latest revision has reached its start revision.
     fn is_due(&self, known: Known) -> bool {
         self.start <= known.revision
     }

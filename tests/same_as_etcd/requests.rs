@@ -1,5 +1,5 @@
-//! Random requests. A step depends only on the seed, on its own number and on what is known of the
-//! store ([`Known`]), not on earlier steps. So steps can be removed without changing the others.
+//! Generates random requests. A step depends only on the seed, its own index and the known store
+//! state ([`Known`]), so steps can be removed without changing the others.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -22,7 +22,7 @@ pub const TXN_OPS_MAX: u64 = 6;
 /// Maximum number of open watch streams.
 pub const STREAMS: usize = 3;
 
-/// At most twelve keys: up to this number, etcd's sort keeps the order of equal elements.
+/// At most twelve keys, because etcd's sort is only stable up to that size.
 const KEYS: [&[u8]; 12] =
     [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"c", b"d", b"e/1", b"f", b"x", b"\xff"];
 
@@ -45,7 +45,7 @@ pub enum Request {
 /// What the client knows about the store.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
-    /// The newest revision.
+    /// The latest revision.
     pub revision: i64,
     /// The revision of the last compaction, or -1.
     pub compacted: i64,
@@ -70,8 +70,7 @@ fn last(number: u64, known: Known) -> Request {
     let all = || Bytes::from_static(b"\0");
     let ttl = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
     match number as usize {
-        // Write once, so that the newest revision was not the target of a compaction: see
-        // `Pair::call`.
+        // Write once, so that the latest revision is not a compaction target; see `Pair::call`.
         0 => call(
             "KV/Put",
             &pb::PutRequest { key: Bytes::from_static(KEYS[1]), ..Default::default() },
@@ -121,7 +120,7 @@ impl Random {
         from[self.below(from.len() as u64) as usize]
     }
 
-    /// Usually 0. `value` with a probability of one in `odds`.
+    /// Returns `value` with a probability of one in `odds`, and 0 otherwise.
     fn rarely(&mut self, odds: u64, value: impl FnOnce(&mut Random) -> i64) -> i64 {
         if self.one_in(odds) { value(self) } else { 0 }
     }
@@ -131,8 +130,9 @@ impl Random {
             0..22 => vec![call("KV/Range", &self.range())],
             22..27 => {
                 let mut range = self.range();
-                // etcd sorts each part of a stream separately and continues behind its last key, so that
-                // keys are missing or come twice. cored answers as to KV/Range. Only single keys are compared.
+                // etcd sorts each chunk of a stream separately and continues after its last key, so
+                // keys are missed or duplicated. cored responds as for KV/Range. Only compare
+                // single keys.
                 if range.sort_order == 0 && range.sort_target != 0 {
                     range.range_end = Bytes::new();
                 }
@@ -143,7 +143,7 @@ impl Random {
             53..75 => vec![call("KV/Txn", &self.txn(0))],
             75..77 => {
                 let revision = self.revision();
-                // `physical`: wait until the compaction is complete, so that later answers do not
+                // `physical` waits for the compaction to complete, so that later responses do not
                 // depend on its progress.
                 vec![call("KV/Compact", &pb::CompactionRequest { revision, physical: true })]
             }
@@ -185,7 +185,7 @@ impl Random {
         }
     }
 
-    /// A revision: the newest, an old, a compacted, a future or an invalid one.
+    /// A latest, old, compacted, future or invalid revision.
     fn revision(&mut self) -> i64 {
         let near = self.below(6) as i64;
         match self.below(20) {
@@ -268,8 +268,8 @@ impl Random {
         let success = (0..success).map(|_| self.op(depth)).collect();
         let failure = (0..failure).map(|_| self.op(depth)).collect();
         let mut txn = pb::TxnRequest { compare, success, failure };
-        if depth == 0 && deletes_from_key_on(&txn) {
-            keep_nothing(&mut txn);
+        if depth == 0 && deletes_unbounded_range(&txn) {
+            clear_ignore_flags(&mut txn);
         }
         txn
     }
@@ -316,8 +316,8 @@ impl Random {
         }
     }
 
-    /// Grants a lease. A lease with a short time to live is revoked at once, since it would expire
-    /// at different times on the two servers.
+    /// Grants a lease. One with a short TTL is revoked immediately, since it would expire at
+    /// different times on the two servers.
     fn grant(&mut self) -> Vec<Request> {
         let id = self.pick(&LEASES);
         let ttl = if self.one_in(4) {
@@ -349,12 +349,12 @@ impl Random {
     }
 }
 
-/// Whether a transaction may delete all keys from some key on. If it also keeps the value or the
-/// lease of such a key, etcd 3.7.3 panics, and again at every restart.
-fn deletes_from_key_on(txn: &pb::TxnRequest) -> bool {
+/// Whether a transaction may delete an unbounded range. If it also puts such a key with
+/// `ignore_value` or `ignore_lease`, etcd 3.7.3 panics, and again on every restart.
+fn deletes_unbounded_range(txn: &pb::TxnRequest) -> bool {
     ops(txn).any(|op| match &op.request {
         Some(Op::RequestDeleteRange(delete)) => delete.range_end[..] == [0],
-        Some(Op::RequestTxn(nested)) => deletes_from_key_on(nested),
+        Some(Op::RequestTxn(nested)) => deletes_unbounded_range(nested),
         _ => false,
     })
 }
@@ -363,11 +363,11 @@ fn ops(txn: &pb::TxnRequest) -> impl Iterator<Item = &pb::RequestOp> {
     txn.success.iter().chain(&txn.failure)
 }
 
-fn keep_nothing(txn: &mut pb::TxnRequest) {
+fn clear_ignore_flags(txn: &mut pb::TxnRequest) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Op::RequestPut(put)) => (put.ignore_value, put.ignore_lease) = (false, false),
-            Some(Op::RequestTxn(nested)) => keep_nothing(nested),
+            Some(Op::RequestTxn(nested)) => clear_ignore_flags(nested),
             _ => {}
         }
     }

@@ -1,13 +1,13 @@
-//! Other ways to write the JSON of a request: names in camel case, numbers without quotes, unknown
-//! fields. Some are invalid and must be refused with the same error.
+//! Alternative JSON spellings of a request: camel case names, unquoted numbers, unknown fields.
+//! Some are invalid and must be rejected with the same error.
 
 use serde_json::{Map, Value, json};
 
 use crate::json::BYTES;
 use crate::requests::Random;
 
-/// Methods whose requests may become invalid. For other methods, an invalid request can make later
-/// answers depend on timing: a lease without its time to live expires soon.
+/// Methods whose requests may be made invalid. For others, that could make later responses depend
+/// on timing: a lease without its TTL expires quickly.
 const WRONG: &[&str] = &["KV/Range", "KV/Put", "KV/DeleteRange", "KV/Txn"];
 
 /// Changes the form of `request`, which is the JSON of `message`. The changes depend only on the
