@@ -1,4 +1,4 @@
-//! What a checkpoint is built from, in a background thread.
+//! The input of a checkpoint build, which runs on a background thread.
 
 use std::sync::Arc;
 
@@ -11,26 +11,27 @@ use crate::mvcc::build::{self, Sink};
 use crate::redo::{self, Control, Record};
 use crate::release::Release;
 
-/// Everything that a checkpoint is built from. It never changes, so the build can take any time.
+/// Everything needed to build a checkpoint. It is a snapshot, so the build can take arbitrarily
+/// long.
 #[derive(Clone, Debug)]
 pub struct CheckpointBuild {
     /// R: the checkpoint contains everything up to this revision.
     pub at: Revision,
-    /// History below this revision is left out.
+    /// History below this revision is omitted.
     pub compacted: Revision,
-    /// Per lane the last entry such that the checkpoint contains all records up to it.
+    /// For each lane, the last entry up to which the checkpoint contains all records.
     pub cuts: Arc<[Cut]>,
-    /// Control state, epochs and members, as redo records.
+    /// Control state, epochs and membership, encoded as redo records.
     pub control: Vec<u8>,
     /// The frozen layers of all shards.
     pub layers: Vec<Arc<Layer>>,
-    /// The checkpoint before this one.
+    /// The previous checkpoint.
     pub base: Option<Arc<Base>>,
 }
 
 impl CheckpointBuild {
-    /// Leaves out the history below `compacted`. For a compaction that took effect after the
-    /// freeze: on a full disk, the checkpoint may fit only without this history.
+    /// Omits the history below `compacted`, for a compaction that took effect after the freeze. On
+    /// a full disk, the checkpoint may only fit without that history.
     pub(super) fn compact(&mut self, compacted: Revision) {
         let compacted = compacted.min(self.at);
         if compacted > self.compacted {
@@ -41,16 +42,13 @@ impl CheckpointBuild {
         }
     }
 
-    /// Writes the blocks to `sink` and returns their rows.
-    ///
-    /// # Errors
-    /// Those of the sink, and damaged blocks of the old checkpoint that must be read.
+    /// Writes the blocks to `sink` and returns references to them. Fails if the sink fails or a
+    /// needed block of the previous checkpoint is corrupt.
     pub fn image<S: Sink>(&self, sink: &mut S) -> Result<Vec<BlockRef>, build::Error<S::Error>> {
         let layers: Vec<&Layer> = self.layers.iter().map(Arc::as_ref).collect();
         build::image(sink, self.base.as_deref(), &layers, self.compacted)
     }
 
-    /// The manifest of a checkpoint with these blocks.
     #[must_use]
     pub fn manifest(
         &self,

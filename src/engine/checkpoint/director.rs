@@ -1,4 +1,5 @@
-//! On the core of lane 0: decides when a checkpoint begins, and directs the steps of all cores.
+//! The coordinator's side of checkpoints: decides when to start one and drives all cores through
+//! the steps.
 
 use std::sync::Arc;
 
@@ -18,46 +19,47 @@ use crate::redo::{self, Record};
 use crate::release::Downgrade;
 use crate::request::{Answer, Reply};
 
-/// Milliseconds until a failed build is repeated.
+/// Delay before a failed build is retried.
 const RETRY_MS: u64 = 5_000;
 
-/// A member that stops makes a last checkpoint if its logs have at least this size, so that the
-/// next start has nothing to replay.
+/// Minimum log size for a final checkpoint at shutdown, which saves the next startup from replaying
+/// the logs.
 const STOP_MIN_BYTES: u64 = 1 << 20;
 
-/// A member that stops makes no checkpoint if the old one and the logs together have more than
-/// this: to write it would take longer than operators want to wait, and longer than the next start
-/// takes to read the logs.
+/// The shutdown checkpoint is skipped if the previous checkpoint plus the logs exceed this size.
+/// Writing it would take longer than operators want to wait, and longer than replaying the logs.
 const QUICK_MAX_BYTES: u64 = 1 << 30;
 
-/// The longest time in milliseconds that a member that stops waits for its last checkpoint. An
-/// unfinished checkpoint is given up. Nothing is lost, because the logs have everything.
+/// How long shutdown waits for the final checkpoint before abandoning it. No data is lost, because
+/// the logs contain everything.
 pub const STOP_MS: u64 = 5_000;
 
-/// Garbage alone is a reason for a new checkpoint only if keys and values in the old one have at
-/// least this size.
+/// Garbage alone triggers a checkpoint only if the previous one holds at least this many bytes of
+/// keys and values.
 const GARBAGE_MIN_BYTES: u64 = 16 << 20;
 
-/// While the disk is full, a checkpoint is made whenever the logs have reached this size. Deletions
-/// are still allowed, and fill the logs, too.
+/// While the disk is full, a checkpoint starts whenever the logs reach this size. Deletions are
+/// still allowed, and they grow the logs too.
 const FULL_LOG_BYTES: u64 = 16 << 20;
 
-/// If new versions need more memory than this, a checkpoint comes before the next range moves: to send so many to another
-/// core takes about a second.
+/// If uncheckpointed versions use more memory than this, a checkpoint runs before the next range
+/// move. Sending this much to another core takes about a second.
 const MOVED_BYTES_MAX: u64 = 512 << 20;
 
-/// A checkpoint is made early, only to keep the logs small, when they are this much larger than the store.
+/// An early checkpoint, whose only purpose is to keep the logs small, starts when they exceed the
+/// store size by this much.
 const EARLY_LOG_BYTES: u64 = 16 << 20;
 
-/// Early checkpoints write at most this many bytes for each millisecond in which clients write: 1 MB/s. So they take
-/// well below 1 % of a CPU, and a store that grows faster than that has none.
+/// Rate limit for early checkpoints while clients are writing: 1 MB/s. This keeps their cost well
+/// below 1 % of a CPU. A store that grows faster gets no early checkpoints.
 const EARLY_BYTES_PER_MS: u64 = 1_000;
 
-/// Clients count as writing from when the logs have grown by this much since the last checkpoint.
+/// Clients are considered to be writing once the logs have grown by this much since the last
+/// checkpoint.
 const WRITING_LOG_BYTES: u64 = 1 << 20;
 
-/// The state of checkpoints on the coordinator: the one that is being made, and what decides when
-/// the next one begins.
+/// The coordinator's checkpoint state: the checkpoint in progress, and the triggers for the next
+/// one.
 #[derive(Default)]
 pub struct Checkpointing {
     /// See `Setup::checkpoint_bytes` and `Setup::memory_bytes_max`.
@@ -65,61 +67,61 @@ pub struct Checkpointing {
     /// See `Setup::logs_scale`.
     pub logs_scale: bool,
     stage: Stage,
-    /// Clients that wait for the current checkpoint.
+    /// Clients waiting for the current checkpoint.
     waiting: Vec<Origin>,
-    /// Clients that came too late for it, and wait for the next one.
+    /// Clients that arrived too late for it and are waiting for the next one.
     next: Vec<Origin>,
-    /// The newest checkpoint.
+    /// The latest checkpoint.
     base: Option<Arc<Base>>,
-    /// The number of reads that had found a damaged block in `base`, at the last check.
+    /// The number of reads that had hit a corrupt block in `base`, as of the last check.
     bad_reads: u64,
-    /// The newest checkpoint has no history below this revision.
+    /// The latest checkpoint has no history below this revision.
     compacted: Revision,
-    /// Per lane the last entry such that the newest checkpoint contains all records up to it. Empty
-    /// until this process has made a checkpoint.
+    /// The latest checkpoint's cut for each lane. Empty until this process has created a
+    /// checkpoint.
     cuts: Vec<Cut>,
-    /// Log and memory that were used since the newest checkpoint was marked, as reported by the cores.
+    /// Log and memory usage reported by the cores since cuts were last collected.
     grown: Growth,
-    /// What was used before that and is not in a finished checkpoint.
+    /// Earlier usage that no finished checkpoint covers yet.
     frozen: Growth,
-    /// A checkpoint should be made before it is due, because the logs have void records. After a
-    /// recorded epoch has voided them, a start must read the logs twice.
+    /// The logs contain void records, so a checkpoint is wanted before it is due. Once an epoch
+    /// record has voided them, recovery has to read the logs twice.
     wanted: bool,
-    /// Since when the logs have had [`WRITING_LOG_BYTES`].
+    /// When the logs reached [`WRITING_LOG_BYTES`].
     writing_since_ms: Option<u64>,
-    /// The checkpoint that is being made is an early one; see [`EARLY_LOG_BYTES`].
+    /// Whether the checkpoint in progress is an early one; see [`EARLY_LOG_BYTES`].
     is_early: bool,
-    /// During a downgrade: the older release can read the newest checkpoint, or the one that is being made.
+    /// During a downgrade, whether the older release can read the latest or in-progress checkpoint.
     is_older: bool,
-    /// How many bytes the clients of each core may write in a second, if that is limited.
+    /// The per-core client write limit in bytes per second, if any.
     write_limit: Option<u64>,
-    /// How many cores have sent their last report of logged bytes, because the member stops.
+    /// The number of cores that have sent their final growth report at shutdown.
     stopping: u16,
-    /// The member stops, and waits for the current checkpoint until this time.
+    /// At shutdown, the deadline for the checkpoint in progress.
     stop_ms: Option<u64>,
 }
 
 #[derive(Default)]
 enum Stage {
     #[default]
-    /// No checkpoint is being made.
     Idle,
-    /// Waits for the cuts of `missing` cores. If an epoch has ended meanwhile, `again` is set, and
-    /// all cores are asked again.
+    /// Collecting cuts from `missing` cores. `again` is set if the epoch ended meanwhile, so that
+    /// all cores must be asked again.
     Marking { missing: u16, cuts: Vec<Cut>, reach: Revision, again: bool },
-    /// Waits until W ≥ `reach` and no range is being moved.
+    /// Waiting until W ≥ `reach` and no range move is in progress.
     AwaitingWatermark { cuts: Vec<Cut>, reach: Revision },
-    /// Waits until all cores have frozen their shards. Until then, none may collect garbage above R.
+    /// Waiting for all cores to freeze their shards. The pin stops garbage collection above R until
+    /// then.
     Freezing { missing: u16, build: CheckpointBuild, _pin: Pin },
-    /// A background thread builds the checkpoint. After a failure it tries again at `retry_at_ms`.
+    /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
     Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
-    /// Waits until all cores use the new checkpoint. `dropped` is the data that it has replaced.
+    /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
+    /// replaced.
     Swapping { missing: u16, dropped: Vec<Replaced> },
 }
 
 impl Checkpointing {
-    /// Begins with the newest checkpoint, if there is one. `wanted` tells whether another one
-    /// should be made early.
+    /// `base` is the latest checkpoint, if any. `wanted` requests another one before it is due.
     pub fn new(
         base: Option<Arc<Base>>,
         wanted: bool,
@@ -129,7 +131,7 @@ impl Checkpointing {
         Checkpointing { base, wanted, due, logs_scale, ..Checkpointing::default() }
     }
 
-    /// Whether no range may begin to move, because layers are frozen.
+    /// Whether range moves are blocked because layers are frozen.
     pub fn excludes_moves(&self) -> bool {
         matches!(
             self.stage,
@@ -137,32 +139,30 @@ impl Checkpointing {
         )
     }
 
-    /// Whether the newest checkpoint lacks so much that ranges would move slowly.
+    /// Whether so much data is uncheckpointed that a range move would be slow.
     pub fn lacks_much(&self) -> bool {
         self.grown.memory_bytes > MOVED_BYTES_MAX
     }
 
-    /// Begins a checkpoint because a range is to move.
     pub fn begin_before_move(&mut self, core: &mut Core, fx: &mut Effects) {
         if matches!(self.stage, Stage::Idle) {
-            self.decide("a range is to move", core, fx);
+            self.decide("a range is about to move", core, fx);
         }
     }
 
-    /// Whether a member with `cores` cores that was told to stop may end now: all cores have sent
-    /// their last report, and it waits for no checkpoint.
+    /// Whether shutdown may complete: all cores have sent their final report, and no checkpoint is
+    /// being waited for.
     pub fn is_quiet(&self, cores: u16) -> bool {
         let is_idle = self.stop_ms.is_none() || matches!(self.stage, Stage::Idle);
         is_idle && self.stopping == cores
     }
 
-    /// Size of the newest checkpoint.
     fn base_bytes(&self) -> u64 {
         self.base.as_ref().map_or(0, |base| base.file_bytes())
     }
 
-    /// How much of the checkpoint should be built by now. All of it if clients wait: for itself, for the next one, or
-    /// because their writes are slowed down.
+    /// The target progress of the build. 100 if clients are waiting for this checkpoint or the
+    /// next, or if writes are throttled.
     fn build_percent(&self) -> u8 {
         if !self.waiting.is_empty() || !self.next.is_empty() || self.write_limit.is_some() {
             return 100;
@@ -170,12 +170,10 @@ impl Checkpointing {
         write_limit::build_percent(self.due(), self.grown)
     }
 
-    /// Whether the next checkpoint takes little time.
     fn is_quick(&self) -> bool {
         self.base_bytes() + self.grown.log_bytes <= QUICK_MAX_BYTES
     }
 
-    /// Whether an early checkpoint is due for a store with `in_use` bytes.
     fn is_early_due(&self, in_use: u64, now_ms: u64) -> bool {
         let store_bytes = in_use.max(self.base_bytes());
         let is_cheap = |since_ms| now_ms >= since_ms + store_bytes / EARLY_BYTES_PER_MS;
@@ -184,7 +182,7 @@ impl Checkpointing {
             && self.writing_since_ms.is_some_and(is_cheap)
     }
 
-    /// In the stage `AwaitingWatermark`: the revision that W must reach.
+    /// The revision that W must reach, if the stage is `AwaitingWatermark`.
     pub fn awaits(&self) -> Option<Revision> {
         match &self.stage {
             Stage::AwaitingWatermark { reach, .. } => Some(*reach),
@@ -192,8 +190,7 @@ impl Checkpointing {
         }
     }
 
-    /// Whether a damaged block of the checkpoint was read since the last call. Returns what is wrong
-    /// with it.
+    /// Returns the error if a read has hit a corrupt checkpoint block since the last call.
     pub fn new_fault(&mut self, core: &Core) -> Option<Corrupt> {
         let bad_reads = core.bad_reads();
         let before = std::mem::replace(&mut self.bad_reads, bad_reads);
@@ -203,8 +200,8 @@ impl Checkpointing {
         core.lanes.first().and_then(|state| state.shard.store().fault())
     }
 
-    /// The disk is full: makes a checkpoint, which frees space in the logs. `is_new` tells whether
-    /// the disk was not full before.
+    /// Starts a checkpoint to free log space on a full disk. `is_new` is set if the disk has just
+    /// become full.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
         let helps = is_new || self.grown.log_bytes >= FULL_LOG_BYTES;
         if helps && matches!(self.stage, Stage::Idle) {
@@ -212,7 +209,7 @@ impl Checkpointing {
         }
     }
 
-    /// During a downgrade: whether this member still has data that the older release cannot read.
+    /// During a downgrade, whether this member still has data that the older release cannot read.
     pub fn has_newer_formats(&self, core: &Core) -> bool {
         let is_older = self.is_older && matches!(self.stage, Stage::Idle);
         let own = core.releases.get(&core.members.id);
@@ -221,20 +218,20 @@ impl Checkpointing {
             && !is_older
     }
 
-    /// Forgets that the older release can read the newest checkpoint: after a change of the version, for example a downgrade
-    /// that begins again, records and checkpoints can have newer formats.
+    /// Resets `is_older`. After a version change, such as a restarted downgrade, records and
+    /// checkpoints may use newer formats again.
     pub fn version_changed(&mut self) {
         self.is_older = false;
     }
 
-    /// Answers a client when a checkpoint contains everything written so far.
+    /// Responds to `origin` once a checkpoint contains everything written so far.
     pub fn ask(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
         match self.stage {
             Stage::Idle => {
                 self.waiting.push(origin);
                 self.begin_for_clients(core, fx);
             }
-            // R is not chosen yet, so this checkpoint will contain what the client needs.
+            // R is not chosen yet, so this checkpoint will cover the client's writes.
             Stage::Marking { .. } | Stage::AwaitingWatermark { .. } => self.waiting.push(origin),
             _ => {
                 self.next.push(origin);
@@ -243,36 +240,35 @@ impl Checkpointing {
         }
     }
 
-    /// Begins the checkpoint that clients wait for.
     pub fn begin_for_clients(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.decide("a client asks for it", core, fx);
+        self.decide("a client requested it", core, fx);
     }
 
-    /// Begins a checkpoint if it is time. Repeats a failed build. Ends the throttling of a build
-    /// that takes too long.
+    /// Starts a checkpoint if one is due, retries a failed build, and speeds up a build that is
+    /// falling behind.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
         let watermark = core.order.watermark();
         let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
         let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
-        // During these alarms an operator must free space or find damage. Only a checkpoint that makes the next start
-        // faster waits for that.
+        // These alarms need an operator to free space or investigate corruption. They postpone only
+        // checkpoints whose purpose is a faster startup.
         let alarmed = core.control.alarms.is_raised(AlarmType::Nospace)
             || core.control.alarms.is_raised(AlarmType::Corrupt);
-        let many = self.grown.memory_bytes >= self.due.memory_bytes;
-        let due = many || self.grown.log_bytes >= self.due().log_bytes;
+        let is_memory_due = self.grown.memory_bytes >= self.due.memory_bytes;
+        let due = is_memory_due || self.grown.log_bytes >= self.due().log_bytes;
         let build_percent = self.build_percent();
         let has_newer_formats = self.has_newer_formats(core);
         match &mut self.stage {
             Stage::Idle => {
-                // At least half of the checkpoint is garbage, and a new compaction allows to remove
+                // At least half of the checkpoint is garbage, and a new compaction lets us remove
                 // some of it.
                 let kept = self.base.as_ref().map_or(0, |base| base.logical_bytes());
                 let more = compacted > self.compacted;
                 let garbage = kept >= GARBAGE_MIN_BYTES && more && in_use < kept / 2;
-                // To read the logs twice takes less time than to write a large checkpoint.
+                // Reading the logs twice is faster than writing a large checkpoint.
                 let wanted = self.wanted && self.is_quick() && !alarmed;
                 let reasons = [
-                    (many, "new versions need much memory"),
+                    (is_memory_due, "new versions use a lot of memory"),
                     (due, "the logs are large"),
                     (garbage, "half of the last one is garbage"),
                     (wanted, "the logs have void records"),
@@ -280,7 +276,7 @@ impl Checkpointing {
                         has_newer_formats
                             && core.is_open()
                             && core.control.version.downgrade == Downgrade::Written,
-                        "the cluster goes back to an older release",
+                        "the cluster is being downgraded",
                     ),
                 ];
                 if let Some((_, reason)) = reasons.iter().find(|(holds, _)| *holds) {
@@ -303,7 +299,8 @@ impl Checkpointing {
         self.limit_writes(core, fx);
     }
 
-    /// Begins a checkpoint if another member needs one. Called in each turn, because that member waits.
+    /// Starts a checkpoint if another member needs one. Called every turn, because that member is
+    /// blocked.
     pub fn begin_if_requested(&mut self, core: &mut Core, fx: &mut Effects) {
         let can_begin = matches!(self.stage, Stage::Idle) && !core.is_stopping();
         if can_begin && core.order.take_checkpoint_request() {
@@ -311,24 +308,23 @@ impl Checkpointing {
         }
     }
 
-    /// The member stops: makes a last checkpoint if the logs are large enough and it does not take
-    /// long.
+    /// Starts a final checkpoint at shutdown, if the logs are large enough and it will be quick.
     fn stop(&mut self, core: &mut Core, fx: &mut Effects) {
         if !self.is_quick() {
             return;
         }
         self.stop_ms = Some(core.now_ms() + STOP_MS);
         if matches!(self.stage, Stage::Idle) && self.grown.log_bytes >= STOP_MIN_BYTES {
-            self.decide("the member stops", core, fx);
+            self.decide("the member is stopping", core, fx);
         }
     }
 
-    /// While the member stops: gives up the last checkpoint if it takes longer than [`STOP_MS`].
+    /// Abandons the shutdown checkpoint after [`STOP_MS`].
     pub fn stop_tick(&mut self, core: &Core) {
         self.stop_ms.take_if(|at| *at <= core.now_ms());
     }
 
-    /// Begins a checkpoint for this reason.
+    /// Logs `reason` and starts a checkpoint.
     fn decide(&mut self, reason: &'static str, core: &mut Core, fx: &mut Effects) {
         let Growth { log_bytes, memory_bytes } = self.grown;
         let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
@@ -337,19 +333,20 @@ impl Checkpointing {
         self.begin(core, fx);
     }
 
-    /// Begins a checkpoint: asks all cores for the cuts of their lanes.
+    /// Starts a checkpoint by requesting the cuts from all cores.
     fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
         let cuts = vec![Cut::default(); usize::from(core.lane_count)];
         self.wanted = false;
-        // After a start from a checkpoint, the control state can be ahead of the logs. These still get older entries, which can
-        // have newer formats. When this member can serve clients, it has all of them.
+        // After a restart from a checkpoint, the control state can be ahead of the logs, which then
+        // still receive earlier entries, possibly in newer formats. Once this member can serve
+        // clients, it has them all.
         self.is_older = core.is_open() && core.control.version.downgrade == Downgrade::Written;
         let (missing, reach) = (core.core_count, Revision::ZERO);
         self.stage = Stage::Marking { missing, cuts, reach, again: false };
         core.send_to_all(|| Message::Mark, fx);
     }
 
-    /// A core has reported the cuts of its lanes.
+    /// Records the cuts reported by one core.
     pub fn marked(
         &mut self,
         core: &mut Core,
@@ -376,8 +373,8 @@ impl Checkpointing {
         }
     }
 
-    /// An epoch has ended: asks all cores for their cuts again. The old ones may not be valid, and
-    /// W may never reach the old `reach`, because revisions can be void now.
+    /// Requests the cuts again after an epoch has ended. Revisions may now be void, so the old cuts
+    /// may be invalid and W may never reach the old `reach`.
     pub fn mark_again(&mut self, core: &mut Core, fx: &mut Effects) {
         match &mut self.stage {
             Stage::Marking { again, .. } => *again = true,
@@ -386,9 +383,8 @@ impl Checkpointing {
         }
     }
 
-    /// W has reached `reach`: sets R to W, and freezes all shards. `epochs` are the recorded ones. Does nothing if
-    /// another core has seen a higher W already, and has collected garbage up to there. The next turn tries it
-    /// with that W.
+    /// Sets R to W and freezes all shards, once W has reached `reach`. If another core has already
+    /// collected garbage up to a higher W, does nothing and retries in the next turn.
     pub fn freeze(
         &mut self,
         core: &mut Core,
@@ -400,13 +396,13 @@ impl Checkpointing {
             core.want_turn();
             return;
         };
-        // The checkpoint keeps what long reads still need. Reads that begin later cannot need more.
+        // Keep the history that pinned reads still need. Later reads cannot need more.
         let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
         let Stage::AwaitingWatermark { mut cuts, .. } = std::mem::take(&mut self.stage) else {
-            unreachable!("the caller has seen what this stage awaits")
+            unreachable!("the caller has checked the stage")
         };
-        // The logs need not have entries below the cuts of the last checkpoint, so no cut may be
-        // lower.
+        // The logs may have dropped entries below the previous checkpoint's cuts, so cuts must not
+        // move backward.
         for (cut, before) in cuts.iter_mut().zip(&self.cuts) {
             if before.index > cut.index {
                 *cut = *before;
@@ -425,7 +421,7 @@ impl Checkpointing {
         core.send_to_all(|| Message::Freeze { at: watermark }, fx);
     }
 
-    /// A core has frozen its shards. When all have, the build begins.
+    /// Records one core's frozen layers, and starts the build once all cores have reported.
     pub fn frozen(&mut self, mut layers: Vec<Arc<Layer>>, fx: &mut Effects) {
         let Stage::Freezing { missing, build, .. } = &mut self.stage else {
             unreachable!("cores freeze only when asked")
@@ -441,8 +437,8 @@ impl Checkpointing {
         self.stage = Stage::Building { build, retry_at_ms: None };
     }
 
-    /// The new checkpoint is durable, or its build has failed (`None`). Then the layers stay frozen
-    /// for the next attempt.
+    /// Handles the build result: a durable checkpoint, or `None` on failure, in which case the
+    /// layers stay frozen for the retry.
     pub fn built(&mut self, core: &mut Core, base: Option<Arc<Base>>, fx: &mut Effects) {
         let Stage::Building { build, retry_at_ms } = &mut self.stage else {
             unreachable!("one checkpoint is built at a time")
@@ -465,8 +461,8 @@ impl Checkpointing {
         core.send_to_all(swap, fx);
     }
 
-    /// A core uses the new checkpoint. When all do, the checkpoint is complete. Then answers the
-    /// clients, and returns whether others wait for the next checkpoint.
+    /// Records that one core has switched to the new checkpoint. Once all have, responds to the
+    /// waiting clients and returns whether others are waiting for the next checkpoint.
     pub fn swapped(
         &mut self,
         core: &mut Core,
@@ -491,8 +487,8 @@ impl Checkpointing {
         Some(!self.waiting.is_empty())
     }
 
-    /// How much a core has used since its last report, or since it reported its cuts. `last` is set
-    /// if it stops and sends no more reports.
+    /// Records a core's usage since its last report or since it reported its cuts. `last` marks its
+    /// final report at shutdown.
     pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
         self.grown.add(growth);
         if self.grown.log_bytes >= WRITING_LOG_BYTES {
@@ -505,17 +501,17 @@ impl Checkpointing {
         }
     }
 
-    /// The next checkpoint is due when the logs or the memory have grown by this.
+    /// The growth at which the next checkpoint is due.
     fn due(&self) -> Growth {
         let scaled_bytes = if self.logs_scale { self.base_bytes() / 2 } else { 0 };
         Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), ..self.due }
     }
 
-    /// Sets the limit for writes (see [`backpressure`](crate::engine::requests::backpressure)).
+    /// Updates the write limit (see [`backpressure`](crate::engine::requests::backpressure)).
     fn limit_writes(&mut self, core: &mut Core, fx: &mut Effects) {
-        let is_built = matches!(self.stage, Stage::Building { retry_at_ms: None, .. });
+        let is_building = matches!(self.stage, Stage::Building { retry_at_ms: None, .. });
         let limit = write_limit::bytes_per_s(self.due(), self.frozen, self.grown, core.core_count);
-        let limit = limit.filter(|_| is_built);
+        let limit = limit.filter(|_| is_building);
         if limit != self.write_limit {
             let (before, on) = (std::mem::replace(&mut self.write_limit, limit), limit.is_some());
             if before.is_some() != on {
@@ -526,8 +522,8 @@ impl Checkpointing {
     }
 }
 
-/// The epochs that can void entries above `cuts`, the members, and the control state at revision
-/// `at`, as redo records. W must have reached `at`.
+/// Encodes, as redo records, the epochs that can void entries after `cuts`, the membership, and the
+/// control state at revision `at`. W must have reached `at`.
 fn control_at(core: &Core, epochs: &Epochs, at: Revision, cuts: &[Cut]) -> Vec<u8> {
     let mut epochs = epochs.clone();
     epochs.prune(cuts);

@@ -1,39 +1,41 @@
-//! Makes checkpoints (see "Checkpoints" in `docs/storage.md`).
+//! Checkpoint creation (see "Checkpoints" in `docs/storage.md`).
 //!
-//! One begins in [`director`] (see the callers of `decide`): when logs or memory have grown, half of the last one is
-//! garbage, the logs have void records, the disk is full, a client or another member asks for it, a large range is to
-//! move, the cluster goes back to an older release, or the member stops.
+//! [`director`] starts a checkpoint (see the callers of `decide`) when the logs or memory have
+//! grown, half of the last checkpoint is garbage, the logs contain void records, the disk is full,
+//! a client or another member requests one, a large range is about to move, the cluster is being
+//! downgraded, or the member is shutting down.
 //!
 //! ```text
 //! core 0   Mark ─▶ all cores        each reports the cuts of its lanes, and `reach` ≥ all revisions up to them
 //! core 0   waits until W ≥ reach    this W is R, the revision of the checkpoint
 //! core 0   Freeze(R) ─▶ all cores   each shard freezes its versions up to R in a layer
-//! thread   `storage::background` builds the checkpoint from these layers and the checkpoint before it
-//! core 0   Swap ─▶ all cores        each shard replaces both by the new checkpoint, and each core recycles its log
+//! thread   `storage::background` builds the checkpoint from these layers and the previous checkpoint
+//! core 0   Swap ─▶ all cores        each shard replaces both with the new checkpoint, and each core recycles its log
 //! ```
 //!
-//! An epoch that ends before `Freeze` repeats `Mark`. A range that is being moved delays `Freeze`. A failed build is
-//! repeated after some seconds. A member that stops waits for it for at most five seconds, and only if it still leads and
-//! the store is small. After the checkpoint of another member was copied, all builds fail until the restart.
+//! If the epoch ends before `Freeze`, `Mark` is resent. A range move in progress delays `Freeze`. A
+//! failed build is retried after a few seconds. At shutdown, a member waits up to five seconds for
+//! the checkpoint, and only if it is still the leader and the store is small. Once another member's
+//! checkpoint has been copied, all builds fail until the restart.
 //!
-//! **Why the cuts are correct.** The cut of a lane is an entry such that all records up to it were
-//! committed and installed in all shards when it was marked. So their revisions are at most
-//! `reach`, and R ≥ `reach`: the checkpoint contains all of them. Records above the cut with
-//! revisions up to R are in the checkpoint and in the log, and a start ignores them in the log.
+//! **Why the cuts are correct.** When a lane reports its cut, all records up to it are committed
+//! and applied in all shards. Their revisions are therefore at most `reach`, and since R ≥ `reach`,
+//! the checkpoint contains them all. Records after the cut with revisions up to R are in both the
+//! checkpoint and the log; recovery skips them in the log.
 //!
-//! Control records up to the cut of lane 0 have taken effect before the control state is copied.
-//! The copy can also contain later ones. A start applies these again, which changes nothing,
-//! because control records set values and never add to them (R13).
+//! Control records up to lane 0's cut take effect before the control state is copied. The copy may
+//! also include later ones. Recovery reapplies those, which is harmless because control records are
+//! idempotent (R13).
 //!
 //! ```text
-//! director   on core 0: decides when a checkpoint begins, and directs the steps
-//! steps      on every core: carries them out
-//! build      what the background thread gets
-//! growth     how much log and memory were used since the last checkpoint
+//! director   on core 0: decides when a checkpoint starts and coordinates the steps
+//! steps      on every core: executes the steps
+//! build      the input of the background thread
+//! growth     log and memory usage since the last checkpoint
 //! ```
 //!
-//! What a checkpoint and a range move have to do with each other is in [`coordinator`](crate::engine::coordinator).
-//! While a checkpoint is built, clients may write only so much that log and memory suffice (`write_limit`).
+//! [`coordinator`](crate::engine::coordinator) describes how checkpoints interact with range moves.
+//! During a build, `write_limit` throttles clients to keep the log and memory within their limits.
 
 pub mod build;
 pub mod director;
@@ -50,52 +52,48 @@ use crate::mvcc::base::Base;
 use crate::mvcc::{Layer, Replaced};
 use growth::Growth;
 
-/// The steps of a checkpoint. They go on when an epoch ends.
+/// Checkpoint protocol messages. They stay valid across epochs.
 #[derive(Debug)]
 pub enum Message {
-    /// A checkpoint begins. Asks how far the lanes of the receiving core are.
+    /// Starts a checkpoint by requesting the cuts of the receiver's lanes.
     Mark,
-    /// The answer to [`Message::Mark`].
+    /// The reply to [`Message::Mark`].
     Marked {
-        /// Per lane the newest entry such that all records up to it are installed or void.
+        /// For each lane, the latest entry up to which all records are applied or void.
         cuts: Vec<(LaneId, Cut)>,
-        /// No revision in these entries is above this one.
+        /// An upper bound on the revisions in those entries.
         reach: Revision,
     },
-    /// Freezes all versions up to this revision in the shards of the receiving core.
-    Freeze {
-        /// The revision of the checkpoint.
-        at: Revision,
-    },
-    /// The answer to [`Message::Freeze`].
+    /// Freezes all versions up to the checkpoint's revision in the receiver's shards.
+    Freeze { at: Revision },
+    /// The reply to [`Message::Freeze`].
     Frozen {
         /// The frozen layer of each shard.
         layers: Vec<Arc<Layer>>,
     },
-    /// The shards of the receiving core switch to a new checkpoint.
+    /// Switches the receiver's shards to a new checkpoint.
     Swap {
         base: Arc<Base>,
-        /// Per lane the newest entry that the logs no longer need.
+        /// For each lane, the latest entry that the logs no longer need.
         cuts: Arc<[Cut]>,
-        /// Whether the checkpoint was only made to keep the logs small.
+        /// Whether the checkpoint's only purpose was to keep the logs small.
         is_early: bool,
     },
-    /// The answer to [`Message::Swap`].
+    /// The reply to [`Message::Swap`].
     Swapped {
-        /// The data that the checkpoint has replaced.
+        /// The data that the checkpoint replaced.
         dropped: Vec<Replaced>,
     },
-    /// How much log and memory the sending core has used since its last report.
+    /// The sender's log and memory usage since its last report.
     Grown {
         growth: Growth,
-        /// Whether the sending core stops, so that this is its last report.
+        /// Set on the sender's final report, at shutdown.
         last: bool,
     },
-    /// How many bytes the clients of the receiving core may write in a second; `None` if there is no
-    /// limit.
+    /// The receiver's client write limit in bytes per second, or `None` for no limit.
     Backpressure(Option<u64>),
-    /// To the core of lane 0: this member lacks entries that another one has only in its checkpoint
-    /// (R14).
+    /// To the coordinator: this member is missing entries that another member has only in its
+    /// checkpoint (R14).
     NeedsCheckpoint(NeedsCheckpoint),
 }
 

@@ -1,4 +1,4 @@
-//! What each core does for a checkpoint.
+//! The per-core steps of a checkpoint.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use crate::keys::{CoreId, LaneId, Revision};
 use crate::lane::Cut;
 use crate::mvcc::base::Base;
 
-/// Reports the cuts of this core's lanes. `effective` is the entry of lane 0 up to which all control
-/// records have taken effect. Returns whether it did; between two epochs the report waits.
+/// Reports the cuts of this core's lanes. `effective` is the index in lane 0 up to which all
+/// control records have taken effect. Between epochs, defers the report and returns false.
 pub fn mark(
     core: &mut Core,
     follower: &mut Follower,
@@ -29,8 +29,8 @@ pub fn mark(
             }
             EpochRole::Following => follower.merge().passed(lane),
             EpochRole::Leading(_) => {
-                // A cut never waits for entries in flight: to commit them, the quorum may need a
-                // member that first needs this checkpoint.
+                // A cut never waits for in-flight entries: committing them may require a member
+                // that is itself waiting for this checkpoint.
                 let covered = state.covered(watermark, effective);
                 state.group.cut_at(covered)
             }
@@ -53,9 +53,9 @@ pub fn freeze(core: &mut Core, from: CoreId, at: Revision, fx: &mut Effects) {
     core.send(from, Message::Frozen { layers }, fx);
 }
 
-/// All shards of this core switch to the new checkpoint. The core's log no longer needs the entries
-/// up to `cuts`. A lane keeps at most `copied_bytes_max` in memory for a member that copies an older
-/// checkpoint, or that lags behind early checkpoints.
+/// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. Each lane
+/// retains at most `copied_bytes_max` in memory for a member that is copying an older checkpoint or
+/// lags behind early checkpoints.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
@@ -70,8 +70,8 @@ pub fn swap(
         dropped.push(state.shard.swap(Arc::clone(base)));
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
-        // The checkpoint that another member copies can be older than the last one. Early checkpoints are so frequent
-        // that a member would have to copy one after a short pause.
+        // Another member may be copying a checkpoint older than the last one. Early checkpoints are
+        // so frequent that, without this, a short pause would force a member to copy one.
         if !(is_copied || is_early) || state.group.bytes() as u64 > copied_bytes_max {
             state.older_checkpoint_index = older;
         }
@@ -80,9 +80,9 @@ pub fn swap(
     core.send(from, Message::Swapped { dropped }, fx);
 }
 
-/// Removes entries from memory that are installed here, and that all members have or the
-/// checkpoint before the newest one contains, or an older one that is being copied (R14).
-/// `effective` is as in [`mark`].
+/// Evicts applied entries from memory once all members have them, or once they are in the
+/// second-latest checkpoint (or an older one that is being copied) (R14). `effective` is as in
+/// [`mark`].
 pub fn forget_entries(core: &mut Core, follower: &Follower, effective: u64) {
     let leads = core.leads();
     let watermark = core.order.watermark();
@@ -91,7 +91,8 @@ pub fn forget_entries(core: &mut Core, follower: &Follower, effective: u64) {
             true => state.covered(watermark, effective),
             false => follower.merge().passed(state.lane()).index,
         };
-        // A member that copies a checkpoint needs the entries after it, and meanwhile there can be a newer one.
+        // A member that is copying a checkpoint needs the entries after it, even if a newer one
+        // completes meanwhile.
         let kept_for_others = state.replicated_index.max(state.older_checkpoint_index);
         let upto = if core.members.is_alone { upto } else { upto.min(kept_for_others) };
         state.group.forget(upto);
@@ -99,14 +100,15 @@ pub fn forget_entries(core: &mut Core, follower: &Follower, effective: u64) {
     }
 }
 
-/// Another member has the entries of a lane up to `kept` only in its checkpoint, and expects that this one lacks them.
+/// Handles a notice that `member` has the lane's entries up to `kept` only in its checkpoint and
+/// believes that this member is missing them.
 pub fn check_need(core: &mut Core, member: u64, lane: LaneId, kept: u64, fx: &mut Effects) {
     let group = &core.lane(lane).group;
     if group.commit_index() < kept {
         let behind = NeedsCheckpoint { member, lane, kept };
         core.send(CoreId(0), Message::NeedsCheckpoint(behind), fx);
     } else if let Some(message) = group.acknowledgement() {
-        // This member has copied a checkpoint with these entries, and the leader does not know that.
+        // This member has already copied a checkpoint with these entries; tell the leader.
         fx.peers.push((message.to, PeerMessage::Raft(lane, message)));
     }
 }

@@ -1,45 +1,43 @@
-//! Decides when to compact automatically. Has etcd's two modes, periodic and by revision.
+//! The automatic compaction schedule, with etcd's two modes: periodic and revision.
 //!
-//! The caller passes the time and the current revision, compacts, and reports the result. Members that do not lead keep
-//! their schedules up to date, so that a new leader goes on where the last one was.
+//! The caller passes in the time and the current revision, runs the compaction, and reports the
+//! result. Followers keep their schedule up to date, so that a new leader continues where the old
+//! one left off.
 
 use std::collections::VecDeque;
 
 use crate::config::Retention;
 use crate::keys::Revision;
 
-/// Time between two checks in revision mode.
+/// Interval between checks in revision mode.
 const REVISIONS_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
-/// The longest time between two periodic compactions. Only the first one waits for a longer period.
+/// Maximum interval between periodic compactions. Only the first one waits for a longer period.
 const PERIOD_INTERVAL_MAX_MS: u64 = 60 * 60 * 1000;
 
-/// Periodic mode: how many samples of the current revision it takes in a period, or in an hour if
-/// the period is longer.
+/// Revision samples per period, or per hour if the period is longer.
 const SAMPLES: u64 = 10;
 
-/// The schedule of automatic compactions.
 #[derive(Debug)]
 pub struct AutoCompact {
     retention: Retention,
     /// Time of the next check; `None` before the first one.
     due_ms: Option<u64>,
-    /// A compaction has begun and not ended.
+    /// Whether a compaction is in progress.
     running: bool,
     /// The revision of the last successful compaction.
     last: Revision,
     /// Periodic mode: time of the last successful compaction, or of the first check.
     last_ms: u64,
-    /// Periodic mode: least time after `last_ms` until the next compaction. At first the whole
+    /// Periodic mode: minimum delay from `last_ms` to the next compaction. Initially the whole
     /// period, later at most an hour.
     wait_ms: u64,
-    /// Periodic mode: the current revisions at the last checks, oldest first. A full list covers
-    /// one period.
+    /// Periodic mode: the revision at each recent check, oldest first. Covers one period when full.
     samples: VecDeque<Revision>,
 }
 
 impl AutoCompact {
-    /// The schedule begins with the first call of [`AutoCompact::due`].
+    /// The schedule starts with the first call to [`AutoCompact::due`].
     pub fn new(retention: Retention) -> AutoCompact {
         let wait_ms = match retention {
             Retention::Period { ms } => ms,
@@ -60,23 +58,23 @@ impl AutoCompact {
         self.retention
     }
 
-    /// Notes the current revision, if it is time, but never wants to compact.
+    /// Samples the current revision if a check is due, without compacting.
     pub fn watch(&mut self, now_ms: u64, current: Revision) {
         if self.due_ms.is_none() {
             self.last_ms = now_ms;
         }
         if self.due_ms.is_none_or(|due_ms| now_ms >= due_ms) {
-            self.look_again(now_ms, current);
+            self.schedule_next_check(now_ms, current);
         }
     }
 
-    /// Forgets the compaction that has begun.
+    /// Abandons the compaction in progress.
     pub fn stop(&mut self) {
         self.running = false;
     }
 
-    /// Returns the revision to compact now, if any. Then the caller must compact, and call
-    /// [`AutoCompact::ended`] with the result.
+    /// Returns the revision to compact now, if any. The caller must then compact and report the
+    /// result to [`AutoCompact::ended`].
     pub fn due(&mut self, now_ms: u64, current: Revision) -> Option<Revision> {
         if self.running {
             return None;
@@ -101,23 +99,23 @@ impl AutoCompact {
                 Some(at)
             }
             None => {
-                self.look_again(now_ms, current);
+                self.schedule_next_check(now_ms, current);
                 None
             }
         }
     }
 
-    /// The compaction at `at` has ended. `done` is true if the history is compacted up to `at`, by
-    /// this compaction or by one of a client. It is false if the compaction has failed.
+    /// Records the result of the compaction at `at`. `done` is true if the history is now compacted
+    /// up to `at`, even if a client did it.
     pub fn ended(&mut self, at: Revision, done: bool, now_ms: u64, current: Revision) {
         self.running = false;
         if done {
             (self.last, self.last_ms) = (at, now_ms);
         }
-        self.look_again(now_ms, current);
+        self.schedule_next_check(now_ms, current);
     }
 
-    /// Time between two checks, and until a failed compaction is repeated.
+    /// The interval between checks, which is also the retry delay.
     pub fn interval_ms(&self) -> u64 {
         match self.retention {
             Retention::Period { ms } => (ms.min(PERIOD_INTERVAL_MAX_MS) / SAMPLES).max(1),
@@ -125,10 +123,10 @@ impl AutoCompact {
         }
     }
 
-    fn look_again(&mut self, now_ms: u64, current: Revision) {
+    fn schedule_next_check(&mut self, now_ms: u64, current: Revision) {
         let interval_ms = self.interval_ms();
-        // Counted from now, not from the time when this check was due. If samples were closer
-        // together than an interval, the oldest one would be younger than the period.
+        // Measured from now, not from when this check was due. If samples were less than an
+        // interval apart, the oldest would be younger than the period.
         self.due_ms = Some(now_ms + interval_ms);
         if let Retention::Period { ms } = self.retention {
             self.samples.push_back(current);
@@ -147,8 +145,8 @@ mod tests {
     const MINUTE_MS: u64 = 60 * SECOND_MS;
     const HOUR_MS: u64 = 60 * MINUTE_MS;
 
-    /// Checks every `step_ms`. The revision grows by one in each step, and every compaction
-    /// succeeds. Returns the time and the revision of each compaction.
+    /// Checks every `step_ms`, with one new revision per step and no failures. Returns the time and
+    /// revision of each compaction.
     fn run(schedule: &mut AutoCompact, step_ms: u64, steps: u64) -> Vec<(u64, i64)> {
         let mut compacted = Vec::new();
         for step in 0..=steps {
@@ -163,11 +161,11 @@ mod tests {
     }
 
     #[test]
-    fn a_short_period_is_kept_and_is_the_interval_too() {
+    fn a_short_period_is_both_the_retention_and_the_interval() {
         let period = Retention::Period { ms: 10 * SECOND_MS };
         let compacted = run(&mut AutoCompact::new(period), SECOND_MS, 40);
-        // The first compaction is at the revision that was current one period before. For the later
-        // ones it is one sample older, as in etcd.
+        // The first compaction uses the revision from one period earlier. Later ones are one sample
+        // older, as in etcd.
         let seconds = |s: u64| s * SECOND_MS;
         let expected = [(10, 1), (20, 10), (30, 20), (40, 30)].map(|(s, at)| (seconds(s), at));
         assert_eq!(compacted, expected);
@@ -182,24 +180,21 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_with_the_schedule() {
+    fn a_new_leader_continues_the_schedule() {
         let mut schedule = AutoCompact::new(Retention::Period { ms: 24 * HOUR_MS });
         for step in 0..=250 {
             schedule.watch(step * 6 * MINUTE_MS, Revision(1 + step as i64));
         }
-        // It leads after 25 hours. The oldest revision is 24 hours old.
+        // The member becomes leader after 25 hours. The oldest sample is 24 hours old.
         let now_ms = 251 * 6 * MINUTE_MS;
         assert_eq!(schedule.due(now_ms, Revision(252)), Some(Revision(11)));
         schedule.stop();
         let (now_ms, current) = (now_ms + 6 * MINUTE_MS, Revision(253));
-        assert!(
-            schedule.due(now_ms, current).is_some(),
-            "it is repeated after a change of the leader"
-        );
+        assert!(schedule.due(now_ms, current).is_some(), "it is retried after a leader change");
     }
 
     #[test]
-    fn nothing_new_is_nothing_to_compact() {
+    fn an_unchanged_revision_is_not_compacted_again() {
         let mut schedule = AutoCompact::new(Retention::Period { ms: 10 * SECOND_MS });
         let mut compacted = Vec::new();
         for step in 0..100 {
@@ -213,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_that_failed_is_tried_again_a_tenth_later() {
+    fn a_failed_compaction_is_retried_after_a_tenth_of_the_period() {
         let mut schedule = AutoCompact::new(Retention::Period { ms: 10 * SECOND_MS });
         let mut tried = Vec::new();
         for step in 0..15 {
@@ -227,12 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn late_looks_keep_more_history_and_never_less() {
+    fn late_checks_never_shorten_the_retention() {
         let mut schedule = AutoCompact::new(Retention::Period { ms: SECOND_MS });
         let mut now_ms = 0;
         for step in 0..200_u64 {
             now_ms += 40 + step % 7 * 60;
-            // The revision is the time, so it shows the age of a sample.
+            // Using the time as the revision reveals a sample's age.
             let current = Revision(now_ms as i64);
             if let Some(at) = schedule.due(now_ms, current) {
                 assert!(at.0 as u64 + SECOND_MS <= now_ms, "{at:?} at {now_ms}");
@@ -242,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_schedule_keeps_so_many_and_looks_every_five_minutes() {
+    fn revision_mode_retains_n_revisions_and_checks_every_five_minutes() {
         let mut schedule = AutoCompact::new(Retention::Revisions(4));
         let compacted = run(&mut schedule, MINUTE_MS, 11);
         assert_eq!(compacted, [(5 * MINUTE_MS, 2), (10 * MINUTE_MS, 7)]);

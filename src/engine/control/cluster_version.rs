@@ -1,41 +1,42 @@
-//! On a leader: changes the version of the cluster ([`ClusterVersion`]).
+//! The leader's state machine for upgrading and downgrading the [`ClusterVersion`].
 //!
 //! ```text
-//! 0.3            all members are there and know 0.4     ─▶ 0.4
-//! 0.4            an operator goes back to 0.3           ─▶ 0.3 begun
+//! 0.3            all members are up and support 0.4     ─▶ 0.4
+//! 0.4            an operator downgrades to 0.3          ─▶ 0.3 begun
 //! 0.3 begun      in effect on all cores of the leader   ─▶ 0.3 written
-//! 0.3 written    all members are of release 0.3         ─▶ 0.3
+//! 0.3 written    all members run release 0.3            ─▶ 0.3
 //! ```
 //!
-//! In between, each member makes a checkpoint that has no newer formats ([`checkpoint`](crate::engine::checkpoint)).
+//! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
+//! the newer formats.
 
 use super::records::{ControlRecords, OnEffect};
 use crate::engine::{Core, Origin};
 use crate::redo::Control;
 use crate::release::{ClusterVersion, Downgrade, Release};
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct VersionChanges {
-    /// The version that was logged last, until it is in effect on all cores.
+    /// The last logged version, until it is in effect on all cores.
     logged: Option<ClusterVersion>,
 }
 
 impl VersionChanges {
-    /// Logs the next version if it is time.
+    /// Logs the next version once its precondition holds.
     pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords) {
         let now = core.control.version;
         let release = |member: u64| {
             let last = core.releases.get(&member).copied();
-            let is_here = member == core.members.id || core.lanes[0].has_answered(member);
-            // One that is away may come back with the older release, which could not take part after an upgrade.
+            let is_reachable = member == core.members.id || core.lanes[0].has_answered(member);
+            // An absent member may come back with the older release, which could not rejoin after
+            // an upgrade.
             match now.downgrade {
-                Downgrade::No if !is_here => last.map(|last| last.min(now.release)),
+                Downgrade::No if !is_reachable => last.map(|last| last.min(now.release)),
                 _ => last,
             }
         };
         let members = core.members.configuration.members.iter();
-        // A member that was not connected yet may be of any release.
+        // A member that has never connected may run any release.
         let releases: Option<Vec<Release>> = members.map(|member| release(member.id)).collect();
         if self.logged.is_none()
             && let Some(next) = releases.and_then(|all| next(now, &all))
@@ -44,7 +45,7 @@ impl VersionChanges {
         }
     }
 
-    /// Begins to go back to release `to`, or ends that with `None`.
+    /// Starts a downgrade to release `to`, or cancels it if `to` is `None`.
     pub fn change(
         &mut self,
         core: &mut Core,
@@ -73,13 +74,13 @@ impl VersionChanges {
         records.log(core, Control::Version(version), OnEffect::Version(version, origin));
     }
 
-    /// A version is in effect on all cores.
+    /// Called when `version` is in effect on all cores.
     pub fn done(&mut self, version: ClusterVersion) {
         self.logged.take_if(|newest| *newest == version);
     }
 }
 
-/// The next version of a cluster whose members are of these releases; `None` if it does not change.
+/// The next cluster version, given the members' releases, or `None` if it does not change.
 fn next(now: ClusterVersion, releases: &[Release]) -> Option<ClusterVersion> {
     let (lowest, highest) = (*releases.iter().min()?, *releases.iter().max()?);
     match now.downgrade {
@@ -112,7 +113,7 @@ mod tests {
         assert_eq!(steps(began, &[old, old, old]), []);
         assert_eq!(steps(began, &[new, old, new]), []);
         assert_eq!(steps(began, &[new, new, new]), [version(new, Downgrade::No)]);
-        // Back again: the version stays, although all members know a newer one.
+        // A downgrade: the version stays, although all members support a newer one.
         let began = version(old, Downgrade::Begun);
         let written = version(old, Downgrade::Written);
         assert_eq!(steps(began, &[new, new, new]), [written]);

@@ -1,4 +1,4 @@
-//! On the coordinator: compactions by clients, and automatic ones.
+//! Client and automatic compactions, on the coordinator.
 
 use super::auto_compact::AutoCompact;
 use super::records::{ControlRecords, OnEffect};
@@ -9,13 +9,13 @@ use crate::redo::Control;
 use crate::request::{Answer, Error, Reply, Request};
 use crate::txn::Refusal;
 
-/// See the module's documentation.
 pub struct Compaction {
-    /// The revision of the newest compaction that was logged.
+    /// The revision of the latest logged compaction.
     newest: Revision,
-    /// Compactions whose clients wait until the garbage is removed, with their revisions.
+    /// Physical compactions, whose clients are waiting for garbage collection, with their
+    /// revisions.
     physical: Vec<(Revision, Origin)>,
-    /// Per core the revision up to which it has removed all garbage.
+    /// For each core, the revision up to which it has collected all garbage.
     collected: Vec<Revision>,
     pub schedule: Option<AutoCompact>,
 }
@@ -30,12 +30,12 @@ impl Compaction {
         }
     }
 
-    /// The member begins to lead, and `compacted` is the revision of the last compaction.
+    /// Called on becoming leader, with the revision of the last compaction.
     pub fn begin(&mut self, compacted: Revision) {
         self.newest = compacted;
     }
 
-    /// The epoch has ended: forgets the clients that wait, and the compaction that runs.
+    /// Drops the waiting clients and the compaction in progress when the epoch ends.
     pub fn leave(&mut self) {
         self.physical.clear();
         if let Some(schedule) = &mut self.schedule {
@@ -43,14 +43,14 @@ impl Compaction {
         }
     }
 
-    /// Called from time to time while another member compacts.
+    /// Keeps the schedule up to date while another member is responsible for compacting.
     pub fn watch(&mut self, core: &Core) {
         if let Some(schedule) = &mut self.schedule {
             schedule.watch(core.now_ms(), core.order.watermark());
         }
     }
 
-    /// Compacts for a client. With `physical`, the answer waits until the garbage is removed.
+    /// Handles a client's compaction. With `physical`, the reply waits for garbage collection.
     pub fn compact(
         &mut self,
         core: &mut Core,
@@ -84,7 +84,7 @@ impl Compaction {
         Ok(())
     }
 
-    /// Begins an automatic compaction, if it is time.
+    /// Starts an automatic compaction if one is due.
     pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords, fx: &mut Effects) {
         let (now_ms, current) = (core.now_ms(), core.order.watermark());
         if core.control.alarms.follows() {
@@ -111,7 +111,7 @@ impl Compaction {
         }
     }
 
-    /// An automatic compaction that began at `began_ms` is in effect.
+    /// Called when the automatic compaction started at `began_ms` has taken effect.
     pub fn auto_compacted(&mut self, core: &Core, at: Revision, began_ms: u64, fx: &mut Effects) {
         let (now_ms, current) = (core.now_ms(), core.order.watermark());
         if let Some(schedule) = &mut self.schedule {
@@ -126,7 +126,7 @@ impl Compaction {
         }
     }
 
-    /// Answers a client when all cores have removed all garbage up to revision `at`.
+    /// Responds to `origin` once all cores have collected garbage up to revision `at`.
     pub fn answer_when_collected(
         &mut self,
         core: &mut Core,
@@ -138,7 +138,7 @@ impl Compaction {
         self.answer_physical(core, fx);
     }
 
-    /// A core has removed all garbage up to revision `upto`.
+    /// Records that a core has collected all garbage up to revision `upto`.
     pub fn collected(&mut self, core: &mut Core, from: CoreId, upto: Revision, fx: &mut Effects) {
         let known = &mut self.collected[usize::from(from.0)];
         *known = upto.max(*known);

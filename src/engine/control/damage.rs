@@ -1,13 +1,13 @@
-//! On the coordinator: what follows when a damaged block of the checkpoint was read.
+//! The coordinator's reaction to reading a corrupt checkpoint block.
 //!
 //! ```text
-//! the member leads       it raises the alarm `CORRUPT` for itself
-//! another member leads   the drive loop asks the leader for the same
-//! there are others       the drive loop replaces the checkpoint by that of another member, and restarts this one
+//! on the leader          raise the `CORRUPT` alarm for this member
+//! on a follower          the drive loop asks the leader to raise it
+//! if there are peers     the drive loop copies a peer's checkpoint and restarts this member
 //! ```
 //!
-//! Until then the requests that need the block are refused. The logs stay as they are, so the member forgets
-//! neither entries that it has acknowledged nor its votes (R14).
+//! Until then, requests that need the block are rejected. The logs are left untouched, so the
+//! member loses neither acknowledged entries nor its votes (R14).
 
 use cored_proto::etcdserverpb as pb;
 use pb::AlarmType;
@@ -16,37 +16,37 @@ use crate::engine::coordinator::{Coordinator, Leadership};
 use crate::engine::{Core, Effects, Note};
 use crate::mvcc::base::Corrupt;
 
-/// Milliseconds until the leader is asked again for the alarm. The request itself waits some seconds for a leader.
-const ALARM_AGAIN_MS: u64 = 10_000;
+/// Retry interval for asking the leader to raise the alarm. The request itself waits a few seconds
+/// for a leader.
+const ALARM_RETRY_MS: u64 = 10_000;
 
-/// Another member is asked this many times for its checkpoint, before the next one is asked. It may have to make a
-/// newer one first.
-const ASKS_OF_MEMBER: usize = 5;
+/// How often a peer is asked for its checkpoint before moving on to the next peer. It may have to
+/// create a newer one first.
+const REPAIR_ATTEMPTS_PER_MEMBER: usize = 5;
 
-/// Milliseconds between two of these requests, and between those after the first [`SOON_MAX`].
-const ASK_MS: u64 = 1000;
-const ASK_LATER_MS: u64 = 30_000;
-const SOON_MAX: usize = 30;
+/// The interval between those requests: `REPAIR_RETRY_MS` for the first [`FAST_RETRIES_MAX`], then `REPAIR_BACKOFF_MS`.
+const REPAIR_RETRY_MS: u64 = 1000;
+const REPAIR_BACKOFF_MS: u64 = 30_000;
+const FAST_RETRIES_MAX: usize = 30;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Damage {
-    /// The newest fault for which the alarm is not raised yet.
+    /// The latest fault for which no alarm has been raised yet.
     unreported: Option<Corrupt>,
     /// When the leader may be asked again to raise the alarm.
     alarm_due_ms: u64,
-    /// Whether the checkpoint is damaged. This stays true until a restart, because the next checkpoint can contain
-    /// the same block.
+    /// Whether the checkpoint is corrupt. Stays set until a restart, because the next checkpoint
+    /// may reuse the same block.
     is_damaged: bool,
-    /// How often other members were asked for their checkpoint, and when the next one is asked.
+    /// The number of checkpoint requests sent to peers, and when the next one is due.
     asks: usize,
     ask_due_ms: u64,
 }
 
 impl Coordinator {
-    /// Raises the alarm `CORRUPT` if a damaged block of the checkpoint was read since the last call. From then on
-    /// clients cannot change anything, until the alarm is ended. If such a block is read again, the alarm is raised
-    /// again. Also requests the repair.
+    /// Raises the `CORRUPT` alarm and requests a repair if a corrupt checkpoint block was read
+    /// since the last call. Clients cannot write until the alarm is cleared, and another corrupt
+    /// read raises it again.
     pub fn check_damage(&mut self, core: &mut Core, fx: &mut Effects) {
         let fault = self.checkpoint.new_fault(core);
         self.damage.is_damaged |= fault.is_some();
@@ -72,7 +72,7 @@ impl Coordinator {
             // The request can fail, so the fault is kept until the alarm is in effect.
             let is_due = !core.members.is_alone && self.damage.alarm_due_ms <= core.now_ms();
             if is_due {
-                self.damage.alarm_due_ms = core.now_ms() + ALARM_AGAIN_MS;
+                self.damage.alarm_due_ms = core.now_ms() + ALARM_RETRY_MS;
                 fx.raise_corrupt = true;
             }
             is_due
@@ -84,15 +84,16 @@ impl Coordinator {
 }
 
 impl Damage {
-    /// Asks for the checkpoint of another member, if there is one.
+    /// Requests a peer's checkpoint, if there is a peer.
     fn ask_for_repair(&mut self, core: &Core, fx: &mut Effects) {
         let others: Vec<u64> = core.members.others().collect();
         if others.is_empty() || core.now_ms() < self.ask_due_ms {
             return;
         }
-        fx.repair_from = Some(others[self.asks / ASKS_OF_MEMBER % others.len()]);
+        fx.repair_from = Some(others[self.asks / REPAIR_ATTEMPTS_PER_MEMBER % others.len()]);
         self.asks += 1;
-        let wait_ms = if self.asks < SOON_MAX { ASK_MS } else { ASK_LATER_MS };
+        let wait_ms =
+            if self.asks < FAST_RETRIES_MAX { REPAIR_RETRY_MS } else { REPAIR_BACKOFF_MS };
         self.ask_due_ms = core.now_ms() + wait_ms;
     }
 }

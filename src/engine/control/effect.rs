@@ -1,4 +1,4 @@
-//! On every core: what follows when a control record takes effect.
+//! Applies control records on each core.
 
 use cored_proto::etcdserverpb as pb;
 
@@ -10,7 +10,7 @@ use crate::keys::CoreId;
 use crate::redo::{Control, Record};
 
 impl Engine {
-    /// Applies a change to this core's copy of the control state, and reports that to the
+    /// Applies a change to this core's copy of the control state and acknowledges it to the
     /// coordinator.
     pub(in crate::engine) fn control_record(
         &mut self,
@@ -35,8 +35,8 @@ impl Engine {
         self.core.send(from, Message::Done { number }, fx);
     }
 
-    /// Applies control records that this core has received as a follower, and whose stamps W has
-    /// reached.
+    /// Applies the control records that this core received as a follower, once W has reached their
+    /// stamps.
     pub(in crate::engine) fn take_effect(&mut self, fx: &mut Effects) {
         let watermark = self.core.order.watermark();
         while let Some(record) = self.follower.next_control(watermark) {
@@ -49,7 +49,7 @@ impl Engine {
         }
     }
 
-    /// Changes this core's control state, and everything on this core that depends on it.
+    /// Updates this core's control state and everything on this core that depends on it.
     pub(in crate::engine) fn change_control(
         &mut self,
         control: Control,
@@ -71,7 +71,7 @@ impl Engine {
             self.watches.check_permissions(core, &mut self.reads, fx);
         }
         match control {
-            // Followers need no clock. A new leader makes one; see `Leases::begin`.
+            // Followers need no lease clock. A new leader builds one; see `Leases::begin`.
             Control::Grant { .. } | Control::Remaining(_) if !core.leads() => {}
             Control::Grant { lease, ttl_s } => {
                 if let Some(coordinator) = &mut self.coordinator {
@@ -105,7 +105,7 @@ impl Engine {
         }
     }
 
-    /// The entry of lane 0 up to which all committed control records have taken effect.
+    /// The index in lane 0 up to which all committed control records have taken effect.
     pub(in crate::engine) fn effective_index(&self) -> u64 {
         self.coordinator.as_ref().map_or(u64::MAX, |it| it.leading.records.effective_index())
     }

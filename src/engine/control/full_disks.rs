@@ -1,14 +1,14 @@
-//! On the coordinator: members whose disk is full.
+//! The coordinator's handling of members with a full disk.
 //!
-//! Each member tells the leader whether its own disk is full, and the leader decides:
+//! Each member reports to the leader whether its disk is full, and the leader decides:
 //!
 //! ```text
 //! a quorum of voters has space   writes continue. A leader with a full disk transfers the leadership
 //! no quorum has space            the leader raises an alarm for each voter with a full disk, so writes that need
-//!                                space are refused. It ends the alarms when a quorum has space again
+//!                                space are rejected. It clears the alarms when a quorum has space again
 //! ```
 //!
-//! A member with a full disk uses up its reserve. Then its log fails, and the process ends.
+//! A member with a full disk uses up its reserve. Then its log fails and the process exits.
 
 use std::collections::BTreeMap;
 
@@ -16,32 +16,31 @@ use crate::engine::coordinator::Coordinator;
 use crate::engine::{Core, Effects, Note, PeerMessage};
 use crate::redo::FULL_DISK;
 
-/// Milliseconds until a member tells the leader again, because messages can be lost.
-const TELL_MS: u64 = 1_000;
+/// Interval at which a member resends its report, because messages can be lost.
+const REPORT_INTERVAL_MS: u64 = 1_000;
 
-/// A voter that has told nothing for so many milliseconds counts as one without space: the writes do without it, so
-/// they need all others.
+/// A voter that has not reported for this long counts as having no space: writes cannot rely on it
+/// for a quorum.
 const SILENT_MS: u64 = 30_000;
 
-/// Milliseconds until the leadership is transferred again. The member that gets it may be unable to lead.
-const TRANSFER_AGAIN_MS: u64 = 10_000;
+/// Delay before another leadership transfer is attempted. The target may be unable to lead.
+const TRANSFER_RETRY_MS: u64 = 10_000;
 
-/// The disk of this member.
 #[derive(Default)]
 pub struct OwnDisk {
     pub is_full: bool,
-    /// The leader that was told so, and when it is told again.
+    /// The leader that received the last report, and when the next report is due.
     told: Option<u64>,
     tell_at_ms: u64,
     transfer_at_ms: u64,
 }
 
-/// What the leader knows about the disks of all members.
+/// The leader's view of all members' disks.
 #[derive(Default)]
 pub struct FullDisks {
-    /// Per member whether its disk is full, and when it has told that.
+    /// For each member, whether its disk is full and when it reported that.
     told: BTreeMap<u64, (bool, u64)>,
-    /// When this epoch began.
+    /// When this epoch started.
     since_ms: u64,
 }
 
@@ -49,19 +48,19 @@ pub struct FullDisks {
 enum Space {
     Free,
     Full,
-    /// The member does not answer.
+    /// The member has stopped reporting.
     Silent,
-    /// The epoch has just begun, and the member has not told it yet.
+    /// The epoch has just started, and the member has not reported yet.
     Unknown,
 }
 
 impl FullDisks {
-    /// The member begins to lead.
+    /// Called on becoming leader.
     pub fn begin(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
     }
 
-    /// Whether this member has told that its disk is full.
+    /// Whether `member` has reported a full disk.
     pub fn is_full(&self, member: u64) -> bool {
         self.told.get(&member).is_some_and(|(is_full, _)| *is_full)
     }
@@ -78,19 +77,19 @@ impl FullDisks {
 }
 
 impl OwnDisk {
-    /// Tells the leader whether the disk is full.
+    /// Reports to the leader whether the disk is full.
     fn tell(&mut self, core: &Core, fx: &mut Effects) {
         let leader = core.lanes[0].group.leader().filter(|leader| *leader != core.members.id);
         if leader == self.told && core.now_ms() < self.tell_at_ms {
             return;
         }
-        (self.told, self.tell_at_ms) = (leader, core.now_ms() + TELL_MS);
+        (self.told, self.tell_at_ms) = (leader, core.now_ms() + REPORT_INTERVAL_MS);
         fx.peers.extend(leader.map(|to| (to, PeerMessage::Disk { is_full: self.is_full })));
     }
 }
 
 impl Coordinator {
-    /// The disk of this member is full, or has space again.
+    /// Called when this member's disk becomes full or has space again.
     pub fn disk_changed(&mut self, core: &mut Core, is_full: bool, fx: &mut Effects) {
         let is_new = is_full && !self.disk.is_full;
         self.disk = OwnDisk { is_full, transfer_at_ms: self.disk.transfer_at_ms, ..<_>::default() };
@@ -102,7 +101,7 @@ impl Coordinator {
         }
     }
 
-    /// Another member has told whether its disk is full.
+    /// Handles another member's disk report.
     pub fn disk_told(&mut self, core: &mut Core, member: u64, is_full: bool, fx: &mut Effects) {
         if !core.leads() || !core.members.others().any(|other| other == member) {
             return;
@@ -114,7 +113,8 @@ impl Coordinator {
         }
     }
 
-    /// See the module's documentation. Called from time to time, and when a disk has changed.
+    /// Applies the policy in the module documentation. Called on every tick and when a disk changes
+    /// state.
     pub fn check_disks(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.disk.is_full {
             self.checkpoint.disk_full(core, false, fx);
@@ -141,7 +141,7 @@ impl Coordinator {
         let can_lead =
             |(member, space): &(u64, Space)| *space == Space::Free && core.has_caught_up(*member);
         if self.disk.is_full && now_ms >= self.disk.transfer_at_ms && spaces.iter().any(can_lead) {
-            self.disk.transfer_at_ms = now_ms + TRANSFER_AGAIN_MS;
+            self.disk.transfer_at_ms = now_ms + TRANSFER_RETRY_MS;
             core.order.leader().hand_to(None);
         }
     }

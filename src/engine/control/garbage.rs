@@ -1,21 +1,21 @@
-//! Removes old versions after a compaction, in small steps. The shards know which versions are
+//! Incremental removal of old versions after a compaction. The shards decide which versions are
 //! garbage.
 
 use super::Message;
 use crate::engine::{Core, Effects};
 use crate::keys::CoreId;
 
-/// About how many versions one turn checks in each shard; see
+/// Approximate number of versions checked per shard and turn; see
 /// [`Shard::collect`](crate::shard::Shard::collect).
 const COLLECT_BUDGET: usize = 512;
 
-/// The progress of garbage collection in the shards of this core.
+/// Garbage collection progress for this core's shards.
 pub struct GarbageCollection {
     /// Whether there may be garbage.
     pub is_due: bool,
-    /// Whether some garbage was not removed, because long reads still need it.
+    /// Whether some garbage was kept because pinned reads still need it.
     is_read: bool,
-    /// Number of versions that were removed.
+    /// The number of versions removed so far.
     pub collected: u64,
 }
 
@@ -24,14 +24,14 @@ impl GarbageCollection {
         GarbageCollection { is_due, is_read: false, collected: 0 }
     }
 
-    /// Checks again for garbage that long reads needed.
+    /// Schedules another pass if pinned reads held garbage back.
     pub fn tick(&mut self) {
         self.is_due |= std::mem::take(&mut self.is_read);
     }
 
-    /// Removes some garbage in each shard, and reports to the coordinator when there is no more.
-    /// Versions that long reads still need stay until a later tick. The report does not wait for
-    /// these.
+    /// Removes some garbage from each shard, and notifies the coordinator when none is left.
+    /// Versions that pinned reads still need stay until a later tick, and do not delay the
+    /// notification.
     pub fn collect(&mut self, core: &mut Core, fx: &mut Effects) {
         if !self.is_due {
             return;
@@ -42,8 +42,8 @@ impl GarbageCollection {
         self.is_due = false;
         for state in &mut core.lanes {
             if state.is_sending() {
-                // The oldest versions of a key may have moved to another shard already. If the
-                // tombstone of the key was removed here, they would be visible again there.
+                // A key's oldest versions may already have moved to another shard. Removing its
+                // tombstone here would make them visible again there.
                 self.is_due = true;
                 continue;
             }

@@ -1,7 +1,8 @@
-//! On the coordinator: writes the revisions of the cluster that this one follows.
+//! Imports the source cluster's revisions into a standby, on the coordinator.
 //!
-//! Each keeps its number. No other request takes a revision meanwhile, because [`Alarms::refuse`] refuses them, so no
-//! keys need latches. Lane 0 logs all of them. The last import ends the state in which this cluster follows.
+//! Each revision keeps its number, and all are logged in lane 0. No latches are needed, because
+//! [`Alarms::refuse`] rejects every other request that would take a revision. The last import
+//! promotes the standby.
 //!
 //! [`Alarms::refuse`]: crate::control::Alarms::refuse
 
@@ -14,7 +15,7 @@ use crate::request::{Answer, Error, Import, Reply};
 use crate::route::ClaimId;
 use crate::txn::Refusal;
 
-/// The revisions that are being installed. There is one import at a time.
+/// The import being applied, if any. Only one runs at a time.
 #[derive(Default)]
 pub struct Imports(Option<Claims>);
 
@@ -23,13 +24,13 @@ impl Imports {
         self.0.as_ref().is_some_and(|claims| claims.op == op)
     }
 
-    /// Continues to apply a large revision.
+    /// Continues applying a large revision.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
         let applied = self.0.take_if(|claims| claims.proceed(core, fx));
         if applied.is_some() { OperationProgress::Ended } else { OperationProgress::Waits }
     }
 
-    /// A shard has installed its part.
+    /// Called when a shard has applied its part.
     pub fn installed(&mut self, core: &mut Core) -> OperationProgress {
         if !self.0.as_mut().is_some_and(|claims| claims.installed(core)) {
             return OperationProgress::Waits;
@@ -40,7 +41,7 @@ impl Imports {
 }
 
 impl Coordinator {
-    /// Begins an import, or refuses it.
+    /// Starts or rejects an import.
     pub fn import(
         &mut self,
         core: &mut Core,
@@ -49,7 +50,7 @@ impl Coordinator {
         fx: &mut Effects,
     ) -> OperationProgress {
         let Import { epoch, first, revisions, users, is_last } = import;
-        // Not `core.control`: the last import may be logged already, and not be in effect.
+        // Not `core.control`: the last import may be logged but not yet in effect.
         let follows = self.leading.proposed.follows();
         let is_next = follows && first == core.order.counter().next();
         let refused = if epoch != core.epoch() {
@@ -83,7 +84,8 @@ impl Coordinator {
         if let Some(users) = users {
             self.leading.proposed.replace_users(core, &mut self.leading.records, origin, &users);
         } else if is_last {
-            // From now on leases end here. Each one has its whole time to live, as after a change of the leader.
+            // From now on, leases expire here. Each starts with its full TTL, as after a leader
+            // change.
             self.leases.begin(core);
             self.leading.proposed.end_following(core, &mut self.leading.records, origin);
         } else if let Some(revision) = last {
@@ -96,7 +98,7 @@ impl Coordinator {
 }
 
 impl Engine {
-    /// Whether this cluster follows another one, as this core knows it.
+    /// Whether this cluster is a standby, according to this core's control state.
     #[must_use]
     pub fn follows(&self) -> bool {
         self.core.control.alarms.follows()

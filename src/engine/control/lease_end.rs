@@ -1,23 +1,23 @@
-//! On the coordinator: ends leases and deletes their keys (R9). The leases that wait for their end, at most
-//! [`LEASES_MAX`], do so in one operation over all shards:
+//! Revokes leases and deletes their keys, on the coordinator (R9). Up to [`LEASES_MAX`] pending
+//! leases are revoked together, in one operation over all shards:
 //!
 //! ```text
 //! Leases   latch the leases in all shards, so that no more keys can be attached to them
-//! Ask      ask all shards for their keys, and log the end of the leases without keys
+//! Ask      ask all shards for their keys, and log the revocation of the leases without keys
 //!          (if there are too many keys, the last leases wait for the next operation)
 //! Keys     latch the keys of the others, ask for them again, and log their deletion in one entry
 //! ```
 //!
-//! A lease gets here by `take_expired`, which each turn calls, or by `revoke`. None expires during the alarm `CORRUPT`, or
-//! while the cluster follows another one.
+//! Leases are queued by `take_expired`, which runs every turn, or by `revoke`. No lease expires
+//! during a `CORRUPT` alarm or on a standby.
 //!
-//! Unless they are very many, all keys of a lease are deleted in one revision, which belongs to this lease alone. The end of a
-//! lease without keys takes no revision. A client can end a lease only if it may write all its keys,
-//! which is checked when the keys are known.
+//! Each lease's keys are deleted in one revision of their own, unless there are too many. Revoking
+//! a lease without keys takes no revision. A client may revoke a lease only if it may write all its
+//! keys, which is checked once the keys are known.
 //!
-//! There is one such operation at a time. Leases whose end is requested meanwhile wait for the next
-//! one. A lease with very many keys takes several operations: each deletes the first of them, and the
-//! last one ends the lease. So a turn never has much of this work.
+//! Only one operation runs at a time; leases queued meanwhile wait for the next. To keep turns
+//! short, a lease with very many keys takes several operations: each deletes a batch, and the last
+//! one removes the lease.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -37,81 +37,85 @@ use crate::request::{Answer, Error, Reply};
 use crate::route::{Claim, ClaimId};
 use crate::txn::Refusal;
 
-/// How many leases can end in one operation.
+/// Maximum number of leases revoked in one operation.
 const LEASES_MAX: usize = 256;
 
-/// About how many keys of a lease one operation deletes. To delete a million in one turn took 2.5 s, which
-/// cost the leader its leadership. Small in tests, so that some leases need several operations.
+/// Soft limit on the keys of one lease deleted per operation. Deleting a million in one turn took
+/// 2.5 s and cost the leader its leadership. Small in tests, so that some leases need several
+/// operations.
 const KEYS_MAX: usize = if cfg!(any(test, feature = "sim")) { 3 } else { 100_000 };
 
-/// About how many bytes these keys can have.
+/// Soft limit on the total size of those keys.
 const KEY_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 128 << 10 } else { 16 << 20 };
 
-/// A client that revokes a lease.
+/// A client that is revoking a lease.
 pub struct Revoker {
     pub origin: Origin,
-    /// Keys that the client may not write. If the lease has one of them, it does not end.
+    /// Keys that the client may not write. The revocation is rejected if the lease has any of them.
     pub forbidden: Arc<Forbidden>,
-    /// Whether a part of the keys is deleted. Then the lease ends, whatever its other keys are.
+    /// Whether some keys are already deleted. The revocation then completes regardless of
+    /// permissions.
     pub has_begun: bool,
 }
 
-/// When leases expire, and which must end, because they have expired or a client revokes them.
+/// Lease expiry times, and the leases that are pending revocation because they expired or a client
+/// revoked them.
 #[derive(Default)]
 pub struct LeaseEnds {
-    /// Expiry times of all leases, while this member leads.
+    /// Expiry times of all leases. Maintained only on the leader.
     pub clock: lease::Clock,
-    /// Whether all keys of leases are known. They are not if a block of the checkpoint with such
-    /// keys is damaged.
+    /// False if a checkpoint block with leased keys is corrupt, so that some of a lease's keys may
+    /// be unknown.
     pub are_keys_known: bool,
-    /// All leases that must end, each with the clients that have revoked it after it was added here.
+    /// All leases pending revocation, each with the clients that revoked it after it was queued.
     ending: BTreeMap<LeaseId, Vec<Revoker>>,
-    /// Leases for the next operations, in order, with the client that revokes them; `None` if they
-    /// have expired.
+    /// The queue for the next operations. Each lease has its revoking client, or `None` if it
+    /// expired.
     waiting: VecDeque<(LeaseId, Option<Revoker>)>,
-    /// Whether there is an operation, also if it waits until a move has ended.
+    /// Whether an operation exists, even if it is still waiting for a range move.
     is_under_way: bool,
     operation: Option<LeaseEndOperation>,
-    /// How many leases have expired.
+    /// The number of leases that have expired.
     pub expired: u64,
 }
 
-/// Leases that end in one operation.
+/// A batch of leases being revoked.
 struct LeaseEndOperation {
     claims: Claims,
-    leases: Vec<EndingLease>,
-    /// The first `told` leases have all their keys. The others wait for the next operation.
+    leases: Vec<PendingRevocation>,
+    /// The shards have returned keys for the first `told` leases. The rest wait for the next
+    /// operation.
     told: usize,
-    /// Leases without keys whose end is being logged.
-    keyless: Vec<EndingLease>,
+    /// Leases without keys, whose revocation is being logged.
+    keyless: Vec<PendingRevocation>,
     round: Round,
 }
 
-struct EndingLease {
+struct PendingRevocation {
     id: LeaseId,
     asked: Option<Revoker>,
     keys: Vec<Bytes>,
-    /// Whether it may have more keys, which further operations delete.
+    /// Whether it may have more keys, which later operations delete.
     has_more: bool,
 }
 
 /// A step of the operation.
 ///
 /// A transaction that attaches keys in several shards to a lease latches the lease only in the
-/// first one. It may still be running when this operation has latched the lease in the other
-/// shards. So no shard is asked for keys before the leases are latched in all shards.
+/// first shard, so it may still be running after this operation has latched the lease in the
+/// others. Keys are therefore listed only once the leases are latched in all shards.
 #[derive(Clone, Copy)]
 enum Round {
     /// Latch the leases in all shards.
     Leases,
-    /// Latch nothing, and ask all shards for the keys of the leases.
+    /// List the leases' keys in all shards, without latching anything.
     Ask,
-    /// Latch these keys, and ask for them again, since some may have been deleted meanwhile.
+    /// Latch those keys and list them again, since some may have been deleted meanwhile.
     Keys,
 }
 
 impl LeaseEndOperation {
-    /// Adds the keys that one shard has returned for the first leases.
+    /// Adds one shard's keys, which may cover only a prefix of the leases.
     fn add_keys(&mut self, keys: Vec<Vec<Bytes>>) {
         self.told = self.told.min(keys.len());
         for (lease, mut keys) in self.leases.iter_mut().zip(keys) {
@@ -119,8 +123,7 @@ impl LeaseEndOperation {
         }
     }
 
-    /// Begins a round that asks for the keys of all leases. Keys that were returned before are
-    /// forgotten.
+    /// Starts a round that lists the keys of all leases, discarding earlier results.
     fn ask(&mut self, round: Round) -> Want {
         self.round = round;
         self.told = self.leases.len();
@@ -129,8 +132,9 @@ impl LeaseEndOperation {
     }
 }
 
-impl EndingLease {
-    /// Keeps only the keys that one operation deletes. Each shard has returned at least its part of them.
+impl PendingRevocation {
+    /// Truncates the keys to what one operation deletes. Each shard has returned at least its share
+    /// of those.
     fn keep_first_keys(&mut self) {
         self.keys.sort_unstable();
         if let Some(count) = first_keys(self.keys.iter().map(AsRef::as_ref)) {
@@ -159,12 +163,12 @@ impl LeaseEnds {
         !self.ending.is_empty()
     }
 
-    /// Whether no operation that ends leases has begun.
+    /// Whether no revocation operation has started.
     pub fn is_idle(&self) -> bool {
         self.operation.is_none()
     }
 
-    /// The epoch has ended: forgets all leases, and the clients that wait.
+    /// Drops all pending revocations and their clients when the epoch ends.
     pub fn leave(&mut self) {
         self.ending.clear();
         self.waiting.clear();
@@ -177,7 +181,6 @@ impl LeaseEnds {
         self.waiting.push_back((lease, asked));
     }
 
-    /// Revokes a lease for a client.
     pub fn revoke(&mut self, core: &mut Core, by: Revoker, lease: LeaseId) {
         let origin = by.origin;
         if !core.control.leases.contains(lease) {
@@ -192,13 +195,13 @@ impl LeaseEnds {
         }
     }
 
-    /// Adds the leases that have expired. Returns whether the caller must begin an operation that
-    /// ends leases, because some wait and there is none.
+    /// Queues the expired leases. Returns true if the caller must start a revocation operation,
+    /// because leases are queued and none is under way.
     pub fn take_expired(&mut self, core: &Core) -> bool {
         if !core.leads() || core.is_stopping() || self.is_under_way {
             return false;
         }
-        // In a damaged store, some keys of the lease could be unknown.
+        // In a corrupt store, some of the lease's keys could be unknown.
         if self.are_keys_known && !core.control.alarms.keep_leases() {
             let room = LEASES_MAX.saturating_sub(self.waiting.len());
             for lease in self.clock.expired(core.now_ms(), room) {
@@ -212,12 +215,13 @@ impl LeaseEnds {
         self.is_under_way
     }
 
-    /// Begins the operation: latches the leases that wait in all shards.
+    /// Starts the operation by latching the queued leases in all shards.
     pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
         let waiting = &mut self.waiting;
         let count = waiting.len().min(LEASES_MAX);
-        let ending = |(id, asked)| EndingLease { id, asked, keys: Vec::new(), has_more: false };
-        let leases: Vec<EndingLease> = waiting.drain(..count).map(ending).collect();
+        let ending =
+            |(id, asked)| PendingRevocation { id, asked, keys: Vec::new(), has_more: false };
+        let leases: Vec<PendingRevocation> = waiting.drain(..count).map(ending).collect();
         let revokes: Vec<LeaseId> = leases.iter().map(|lease| lease.id).collect();
         let steps =
             ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
@@ -227,12 +231,11 @@ impl LeaseEnds {
         self.operation = Some(LeaseEndOperation { claims, leases, told: 0, keyless, round });
     }
 
-    /// Whether `op` is the operation that ends leases.
     pub fn is_operation(&self, op: ClaimId) -> bool {
         self.operation.as_ref().is_some_and(|ending| ending.claims.op == op)
     }
 
-    /// A shard has granted a claim of the operation.
+    /// Handles a claim granted by a shard.
     pub fn claimed(
         &mut self,
         core: &mut Core,
@@ -244,7 +247,7 @@ impl LeaseEnds {
         match result {
             ClaimResult::Latches => {}
             ClaimResult::Keys(keys) => ending.add_keys(keys),
-            ClaimResult::WrongOwner(_) => unreachable!("no range moves while leases end"),
+            ClaimResult::WrongOwner(_) => unreachable!("no range moves during a revocation"),
             ClaimResult::Reads(_) | ClaimResult::Corrupt => {
                 unreachable!("only transactions read rows")
             }
@@ -252,8 +255,7 @@ impl LeaseEnds {
         self.next_claim(core, records, fx)
     }
 
-    /// Makes the next claim. If all claims of a round are held, the shards have returned what they
-    /// were asked for: begins the next round.
+    /// Issues the next claim, or starts the next round once all claims of this one are granted.
     fn next_claim(
         &mut self,
         core: &mut Core,
@@ -272,19 +274,19 @@ impl LeaseEnds {
             }
             Round::Ask | Round::Keys => {
                 let left = ending.leases.split_off(ending.told);
-                for EndingLease { id, asked, .. } in left.into_iter().rev() {
+                for PendingRevocation { id, asked, .. } in left.into_iter().rev() {
                     self.waiting.push_front((id, asked));
                 }
-                ending.leases.iter_mut().for_each(EndingLease::keep_first_keys);
+                ending.leases.iter_mut().for_each(PendingRevocation::keep_first_keys);
                 self.refuse_revokers(core);
-                self.end_keyless(core, records, fx)
+                self.revoke_keyless(core, records, fx)
             }
         }
     }
 
-    /// Removes leases from the operation if the client that revokes them may not write all their
-    /// keys. The client's member has checked that before, but the keys may have changed since. Now
-    /// all keys that the operation deletes are known, and no more can be attached.
+    /// Removes from the operation each lease whose revoking client may not write all its keys. The
+    /// client's member has already checked this, but the keys may have changed since. By now they
+    /// are known and no more can be attached.
     fn refuse_revokers(&mut self, core: &mut Core) {
         let Some(ending) = &mut self.operation else { return };
         let mut refused = Vec::new();
@@ -300,8 +302,8 @@ impl LeaseEnds {
         }
     }
 
-    /// Refuses to revoke a lease for one client. It ends nevertheless if it has expired, or if
-    /// another client revokes it, too.
+    /// Rejects one client's revocation. The lease is still revoked if it has expired or another
+    /// client is revoking it too.
     fn revocation_refused(
         &mut self,
         core: &mut Core,
@@ -317,8 +319,8 @@ impl LeaseEnds {
         }
     }
 
-    /// Logs the end of the leases without keys, then continues with the others.
-    fn end_keyless(
+    /// Logs the revocation of the leases without keys, then continues with the others.
+    fn revoke_keyless(
         &mut self,
         core: &mut Core,
         records: &mut ControlRecords,
@@ -326,16 +328,16 @@ impl LeaseEnds {
     ) -> OperationProgress {
         let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
         let leases = std::mem::take(&mut ending.leases).into_iter();
-        (ending.keyless, ending.leases) = leases.partition(EndingLease::is_keyless);
+        (ending.keyless, ending.leases) = leases.partition(PendingRevocation::is_keyless);
         if ending.keyless.is_empty() {
-            return self.end_others(core, records, fx);
+            return self.revoke_remaining(core, records, fx);
         }
         let keyless: Vec<LeaseId> = ending.keyless.iter().map(|lease| lease.id).collect();
         records.log_lease_ends(core, &keyless);
         OperationProgress::Waits
     }
 
-    /// The end of the leases without keys is in effect on all cores.
+    /// Called when the revocation of the leases without keys is in effect on all cores.
     pub fn keyless_ended(
         &mut self,
         core: &mut Core,
@@ -349,10 +351,10 @@ impl LeaseEnds {
                 core.respond(origin, Ok(Answer { revision, reply: Reply::Done }), fx);
             }
         }
-        self.end_others(core, records, fx)
+        self.revoke_remaining(core, records, fx)
     }
 
-    fn end_others(
+    fn revoke_remaining(
         &mut self,
         core: &mut Core,
         records: &mut ControlRecords,
@@ -362,11 +364,12 @@ impl LeaseEnds {
         if ending.leases.is_empty() {
             self.end(core, fx)
         } else if let Round::Keys = ending.round {
-            let partly = ending.leases.iter().filter(|lease| lease.has_more);
-            let partly: Vec<_> = partly.map(|lease| (lease.id, 1)).collect();
-            if !partly.is_empty() {
-                // The next leader must end them, too. It has no other reason, if clients revoke them.
-                records.log(core, Control::Remaining(partly), OnEffect::Nothing);
+            let partial = ending.leases.iter().filter(|lease| lease.has_more);
+            let partial: Vec<_> = partial.map(|lease| (lease.id, 1)).collect();
+            if !partial.is_empty() {
+                // Log a short TTL so that the next leader finishes revoking them. It would not
+                // otherwise know about a client's revocation.
+                records.log(core, Control::Remaining(partial), OnEffect::Nothing);
             }
             let records = delete_keys(&mut ending.leases, &mut self.waiting, core);
             if records.is_empty() {
@@ -383,7 +386,8 @@ impl LeaseEnds {
         }
     }
 
-    /// A shard has installed the end of the leases. When all shards have, the operation ends.
+    /// Called when a shard has applied the revocations. The operation finishes once all shards
+    /// have.
     pub fn installed(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
         let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
         if ending.claims.installed(core) { self.end(core, fx) } else { OperationProgress::Waits }
@@ -398,8 +402,8 @@ impl LeaseEnds {
         OperationProgress::Ended
     }
 
-    /// A lease was removed from the control state. Answers the other clients that revoke it. From
-    /// now on its number can be granted again.
+    /// Called when a lease has been removed from the control state, which frees its ID. Responds to
+    /// the other clients that were revoking it.
     pub fn gone(&mut self, core: &mut Core, lease: LeaseId) {
         self.clock.revoke(lease);
         for by in self.ending.remove(&lease).unwrap_or_default() {
@@ -408,9 +412,9 @@ impl LeaseEnds {
     }
 }
 
-/// Whether the client that revokes a lease may write its keys. All clients may revoke a lease
-/// without keys, and a lease that has expired always ends.
-fn may_end(core: &Core, lease: &EndingLease) -> Result<(), auth::Refusal> {
+/// Checks that the revoking client may write the lease's keys. Expired leases and leases without
+/// keys always pass.
+fn may_end(core: &Core, lease: &PendingRevocation) -> Result<(), auth::Refusal> {
     match &lease.asked {
         Some(Revoker { origin, forbidden, has_begun: false }) if !lease.keys.is_empty() => {
             core.control.auth.admit(origin.id.permit)?;
@@ -420,8 +424,8 @@ fn may_end(core: &Core, lease: &EndingLease) -> Result<(), auth::Refusal> {
     }
 }
 
-/// Claims for `keys` in ascending order: in each range of the range map, everything from the first
-/// to the last of these keys.
+/// Builds claims for `keys` in ascending order: within each range of the range map, one span from
+/// the first key to the last.
 fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
     keys.sort_unstable();
     let mut steps: Vec<ClaimStep> = Vec::new();
@@ -444,15 +448,15 @@ fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
     steps
 }
 
-/// The leases and their keys are latched in all shards: logs their end. Leases that may have more keys
-/// are added to `waiting`.
+/// Logs the revocations, once the leases and their keys are latched in all shards. Leases that may
+/// have more keys are requeued in `waiting`.
 fn delete_keys(
-    leases: &mut Vec<EndingLease>,
+    leases: &mut Vec<PendingRevocation>,
     waiting: &mut VecDeque<(LeaseId, Option<Revoker>)>,
     core: &mut Core,
 ) -> Vec<Installing> {
     let mut records = Vec::new();
-    for EndingLease { id, asked, keys, has_more } in std::mem::take(leases) {
+    for PendingRevocation { id, asked, keys, has_more } in std::mem::take(leases) {
         if has_more {
             if !keys.is_empty() {
                 records.push(log_deletion(core, keys, None));
@@ -470,7 +474,7 @@ fn delete_keys(
     records
 }
 
-/// How many of `keys` one operation deletes if they are too many for it.
+/// Returns how many of `keys` one operation deletes, or `None` if they are within the limits.
 pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Option<usize> {
     let mut bytes = 0;
     let exceeds = |(before, key): (usize, &[u8])| {
@@ -480,7 +484,8 @@ pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Option<usize> {
     keys.enumerate().position(exceeds).map(|last| last + 1)
 }
 
-/// Logs the deletion of `keys` in a revision of its own, which also ends a lease.
+/// Logs the deletion of `keys` in a revision of its own, which also revokes the lease `ends`, if
+/// given.
 fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> Installing {
     let lane = LaneId(0);
     let at = core.order.take(lane);
@@ -494,7 +499,7 @@ fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> Ins
     redo::encode(state.proposals.batch(), &record, release);
     state.add_revision(at, false);
     let (Record::Revoke { writes, .. } | Record::Write { writes, .. }) = record else {
-        unreachable!("just made")
+        unreachable!("constructed above")
     };
     Installing { at, writes: (0..).zip(writes).collect(), ends, part: None }
 }

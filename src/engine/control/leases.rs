@@ -1,5 +1,5 @@
-//! On the coordinator: grants and renews leases, returns their remaining time, and logs it. How they
-//! end is in [`lease_end`](super::lease_end).
+//! Grants and renews leases, and reports and logs their remaining TTL, on the coordinator.
+//! Revocation is in [`lease_end`](super::lease_end).
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use crate::lease::{Clock, Logged};
 use crate::redo::Control;
 use crate::request::{Error, Reply};
 
-/// How many leases one record of remaining times can have.
+/// Maximum number of leases in one remaining-TTL record.
 const REMAINING_MAX: usize = 1000;
 
-/// The leases of a member that leads.
+/// The leader's lease state.
 pub struct Leases {
-    /// Leases whose grant is logged and not in effect yet.
+    /// Leases whose grant is logged but not yet in effect.
     granting: BTreeSet<LeaseId>,
     pub ends: LeaseEnds,
 }
@@ -27,7 +27,7 @@ impl Leases {
         Leases { granting: BTreeSet::new(), ends: LeaseEnds::new(are_keys_known) }
     }
 
-    /// The member begins to lead. Each lease gets the remaining time that was logged last.
+    /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.
     pub fn begin(&mut self, core: &Core) {
         self.ends.clock = Clock::default();
         for (lease, Logged { ttl_s, left_s }) in core.control.leases.iter() {
@@ -35,7 +35,7 @@ impl Leases {
         }
     }
 
-    /// The epoch has ended: forgets all changes that are not in effect, and the clients that wait.
+    /// Drops pending changes and waiting clients when the epoch ends.
     pub fn leave(&mut self) {
         self.granting.clear();
         self.ends.clock = Clock::default();
@@ -57,13 +57,13 @@ impl Leases {
         records.log(core, Control::Grant { lease, ttl_s }, then);
     }
 
-    /// The grant of a lease is in effect.
+    /// Called when a grant has taken effect.
     pub fn granted(&mut self, lease: LeaseId) {
         self.granting.remove(&lease);
     }
 
-    /// Renews leases. If the log has less than the whole time to live of a lease, the renewal is
-    /// logged before it is answered. Otherwise the lease would have only that time after a restart.
+    /// Renews leases. If a lease's logged TTL is below its full TTL, the renewal is logged before
+    /// the reply; otherwise a restart would fall back to the shorter one.
     pub fn keep_alive(
         &mut self,
         core: &mut Core,
@@ -86,15 +86,16 @@ impl Leases {
         if to_log.is_empty() {
             core.answer_state(origin, Ok(Reply::Ttls(ttls_s)));
         } else {
-            // When the renewal is in effect, the lease may have been revoked at a later revision.
+            // By the time the renewal takes effect, the lease may have been revoked at a later
+            // revision.
             let revision = core.order.watermark();
             let then = OnEffect::Renewed(ttls_s, revision, origin);
             records.log(core, Control::Remaining(to_log), then);
         }
     }
 
-    /// Answers with the remaining time of a lease. If the client also wants its keys, returns the
-    /// operation that reads them.
+    /// Responds with a lease's remaining TTL. If the client also wants the keys, returns the
+    /// operation that reads them instead.
     pub fn time_to_live(
         &mut self,
         core: &mut Core,
@@ -117,7 +118,7 @@ impl Leases {
         None
     }
 
-    /// Logs the remaining time of leases for which it is much shorter than the logged one.
+    /// Logs the remaining TTL of leases for which it has fallen well below the logged value.
     pub fn log_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
         let remaining = self.ends.clock.take_times_to_log(core.now_ms(), REMAINING_MAX);
         if !remaining.is_empty() {
@@ -125,7 +126,7 @@ impl Leases {
         }
     }
 
-    /// Logs the remaining time of all leases, so that they continue with it after a restart.
+    /// Logs the remaining TTL of all leases, so that they resume from it after a restart.
     pub fn log_all_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
         let remaining = self.ends.clock.all_remaining(core.now_ms());
         if !remaining.is_empty() && !core.control.alarms.keep_leases() {

@@ -1,21 +1,22 @@
-//! The control state: leases, alarms, users, compactions, the range map, and what members publish (R13).
+//! Control state: leases, alarms, users, compactions, the range map, and published member
+//! attributes (R13).
 //!
 //! ```text
 //! core 0       logs a control record in lane 0, with a stamp: the revision counter
 //! core 0       TakeEffect ─▶ all cores    when the record is committed, and W has reached the stamp
-//! each core    changes its copy, and what depends on it, and reports that
-//! core 0       answers the client         when all cores have
+//! each core    updates its copy and any dependent state, then acknowledges
+//! core 0       responds to the client     when all cores have
 //! ```
 //!
 //! ```text
 //! records      on core 0: the records that are not in effect yet
-//! effect       on every core: what follows when they take effect
+//! effect       on every core: applies them
 //! proposed     alarms, users and published members
-//! leases       grants and renews leases               lease_end      ends them, and deletes their keys (R9)
-//! compaction   compactions by clients                 auto_compact   decides when to compact automatically
+//! leases       grants and renews leases               lease_end      revokes them and deletes their keys (R9)
+//! compaction   client compactions                     auto_compact   the automatic compaction schedule
 //! garbage      on every core: removes old versions
-//! import       revisions of another cluster          cluster_version  which formats may be written
-//! damage       damaged blocks of the checkpoint       full_disks     members whose disk is full
+//! import       revisions of the source cluster        cluster_version  which formats may be written
+//! damage       corrupt checkpoint blocks              full_disks     members whose disk is full
 //! ```
 
 pub mod auto_compact;
@@ -40,25 +41,23 @@ use crate::redo::Control;
 
 #[derive(Debug)]
 pub enum Message {
-    /// A control record takes effect on the receiving core.
+    /// Applies a control record on the receiver.
     TakeEffect {
-        /// Its number on the core of lane 0.
+        /// The record's sequence number on the coordinator.
         number: u64,
         change: ControlChange,
     },
-    /// The control record has taken effect on the sending core.
+    /// The control record has taken effect on the sender.
     Done { number: u64 },
-    /// The sending core has removed the garbage up to this revision, except what long reads still
-    /// need.
+    /// The sender has collected garbage up to this revision, except what pinned reads still need.
     Collected { upto: Revision },
 }
 
-/// A change of control state.
 #[derive(Clone, Debug)]
 pub enum ControlChange {
-    /// A logged control record. If it is a new range map, also the move that it belongs to.
+    /// A logged control record. A new range map comes with the move that produced it.
     Logged(Control, Option<RangeMove>),
-    /// These leases, which had no keys, have ended.
+    /// These leases, which had no keys, were revoked.
     Ended(Arc<[LeaseId]>),
 }
 

@@ -1,5 +1,5 @@
-//! On the coordinator: changes of alarms, of users and roles, and of the names and client URLs that
-//! members publish.
+//! Changes to alarms, users and roles, and published member names and client URLs, on the
+//! coordinator.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::engine::{Core, Origin};
 use crate::redo::{Control, FOLLOWS};
 use crate::request::Reply;
 
-/// The state as it will be when all logged records are in effect.
+/// The state as it will be once all logged records are in effect.
 #[derive(Default)]
 pub struct ProposedState {
     alarms: Alarms,
@@ -22,13 +22,13 @@ pub struct ProposedState {
 }
 
 impl ProposedState {
-    /// The member begins to lead with this control state.
+    /// Copies the current control state on becoming leader.
     pub fn begin(&mut self, core: &Core) {
         self.alarms.clone_from(&core.control.alarms);
         self.auth.clone_from(&core.control.auth);
     }
 
-    /// Raises an alarm for the member with this ID. Returns false if it is already raised.
+    /// Raises an alarm for `member`. Returns false if it is already raised.
     pub fn raise(
         &mut self,
         core: &mut Core,
@@ -43,7 +43,7 @@ impl ProposedState {
         changes
     }
 
-    /// Ends the alarms of this kind.
+    /// Clears all alarms of this kind.
     pub fn end_all(&mut self, core: &mut Core, records: &mut ControlRecords, kind: i32) {
         let raised = self.alarms.logged().filter(|(alarm, _)| *alarm == kind);
         for (alarm, member) in raised.collect::<Vec<_>>() {
@@ -52,20 +52,20 @@ impl ProposedState {
         }
     }
 
-    /// Whether this cluster follows another one, and no record that ends this was logged.
+    /// Whether this cluster is a standby and no promotion has been logged.
     pub fn follows(&self) -> bool {
         self.alarms.follows()
     }
 
-    /// This cluster does not follow another one any more. Answers when all cores know that.
+    /// Promotes the standby, and responds once that is in effect on all cores.
     pub fn end_following(&mut self, core: &mut Core, records: &mut ControlRecords, origin: Origin) {
         self.alarms.set(FOLLOWS, 0, false);
         let record = Control::Alarm { member: 0, alarm: FOLLOWS, on: false };
         records.log(core, record, OnEffect::FollowingEnded(origin));
     }
 
-    /// Lists alarms, raises one, or ends one. As in etcd, the answer to a change has this alarm, or
-    /// none if the alarm to end was not raised.
+    /// Lists, raises or clears alarms. As in etcd, the response to a change contains that alarm, or
+    /// nothing if the alarm to clear was not raised.
     pub fn alarm(
         &mut self,
         core: &mut Core,
@@ -86,19 +86,19 @@ impl ProposedState {
             return core.answer_state(origin, Ok(Reply::Alarms(Vec::new())));
         }
         let changes = self.alarms.set(alarm, member_id, on);
-        let told = (on || changes).then_some(pb::AlarmMember { member_id, alarm });
-        // If earlier changes are not in effect yet, the answer must wait for them. So a record is
+        let reported = (on || changes).then_some(pb::AlarmMember { member_id, alarm });
+        // The reply must wait for earlier changes to take effect, so in that case a record is
         // logged even if it changes nothing.
         if changes || self.alarms != core.control.alarms {
             let record = Control::Alarm { member: member_id, alarm, on };
-            records.log(core, record, OnEffect::Alarm(told, origin));
+            records.log(core, record, OnEffect::Alarm(reported, origin));
         } else {
-            core.answer_state(origin, Ok(Reply::Alarms(told.into_iter().collect())));
+            core.answer_state(origin, Ok(Reply::Alarms(reported.into_iter().collect())));
         }
     }
 
-    /// Changes users or roles, if the client may do so. That is decided by the state after all
-    /// changes that were logged before. So the answer must wait until these are in effect.
+    /// Changes users or roles, if the client is permitted to. Permission is checked against all
+    /// changes logged so far, so the reply must wait until they are in effect.
     pub fn change_auth(
         &mut self,
         core: &mut Core,
@@ -115,8 +115,7 @@ impl ProposedState {
             Ok(Some(change)) => (change, Ok(())),
             Ok(None) if is_settled => return core.answer_state(origin, Ok(Reply::Done)),
             Err(refusal) if is_settled => return core.answer_state(origin, Err(refusal.into())),
-            // The answer to a request without a change waits for a record that changes nothing, and
-            // so for all records before it.
+            // Log a no-op record, so that the reply waits for all earlier records.
             Ok(None) => (self.auth.same(), Ok(())),
             Err(refusal) => (self.auth.same(), Err(refusal)),
         };
@@ -124,7 +123,7 @@ impl ProposedState {
         records.log(core, Control::Auth(change), OnEffect::Auth(outcome, origin));
     }
 
-    /// Takes over all users and roles of the cluster that this one follows.
+    /// Replaces all users and roles with those of the source cluster.
     pub fn replace_users(
         &mut self,
         core: &mut Core,
@@ -138,7 +137,7 @@ impl ProposedState {
     }
 }
 
-/// Logs the name and the client URLs that a member publishes.
+/// Logs a member's published name and client URLs.
 pub fn publish_member(
     core: &mut Core,
     records: &mut ControlRecords,

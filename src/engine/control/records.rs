@@ -1,4 +1,4 @@
-//! On the core of lane 0: control records that are not in effect on all cores yet.
+//! The coordinator's queue of control records that are not yet in effect on all cores.
 
 use std::collections::BTreeMap;
 
@@ -13,44 +13,44 @@ use crate::keys::{LaneId, LeaseId, Revision};
 use crate::redo::{self, Control, Record};
 use crate::release::ClusterVersion;
 
-/// What to do when a control record is in effect on all cores.
+/// What to do once a control record is in effect on all cores.
 pub enum OnEffect {
-    /// Answer a compaction. With `true`, wait until its garbage is removed.
+    /// Respond to a compaction. With `true`, wait for garbage collection first.
     Compacted(Revision, bool, Origin),
-    /// Report the end of an automatic compaction that began at this time in milliseconds.
+    /// Report the completion of an automatic compaction that started at this time in milliseconds.
     AutoCompacted(Revision, u64),
-    /// Answer that a lease was granted, with its time to live in seconds.
+    /// Respond to a lease grant, with the TTL in seconds.
     Granted(LeaseId, i64, Origin),
-    /// Answer that the name and the client URLs of a member are known.
+    /// Acknowledge a member's published name and client URLs.
     Published(Origin),
-    /// Answer that leases were renewed, with the time to live of each in seconds.
+    /// Respond to a renewal, with each lease's TTL in seconds.
     Renewed(Vec<i64>, Revision, Origin),
-    /// Answer a change of users or roles, or refuse it.
+    /// Acknowledge or reject a change to users or roles.
     Auth(Result<(), auth::Refusal>, Origin),
-    /// Answer a change of an alarm; `None` if there was none to end.
+    /// Respond to an alarm change; `None` if there was no alarm to clear.
     Alarm(Option<pb::AlarmMember>, Origin),
-    /// Answer the operator who has changed the version of the cluster, if it was one.
+    /// Respond to the operator who changed the cluster version, if any.
     Version(ClusterVersion, Option<Origin>),
-    /// Answer that this cluster does not follow another one any more.
+    /// Acknowledge the standby's promotion.
     FollowingEnded(Origin),
-    /// Continue with the end of leases: those without keys have ended.
+    /// Resume the revocation operation, whose leases without keys are now revoked.
     LeasesEnded,
-    /// Nothing: no client waits.
+    /// No client is waiting.
     Nothing,
 }
 
-/// Control records that are not in effect on all cores yet, in the order of the log.
+/// Pending control records, in log order.
 #[derive(Default)]
 pub struct ControlRecords {
     pending: BTreeMap<u64, PendingRecord>,
-    /// The number of the newest record.
+    /// The sequence number of the latest record.
     newest: u64,
 }
 
 struct PendingRecord {
     stamp: Revision,
     change: ControlChange,
-    /// The index of its entry, once that is committed.
+    /// The index of its entry, once committed.
     index: Option<u64>,
     sent: bool,
     acks: u16,
@@ -62,12 +62,11 @@ impl ControlRecords {
         self.pending.is_empty()
     }
 
-    /// Logs a control record.
     pub fn log(&mut self, core: &mut Core, control: Control, then: OnEffect) {
         self.log_change(core, control, None, then);
     }
 
-    /// Logs a new range map, which belongs to a move.
+    /// Logs the new range map of a move.
     pub fn log_map(&mut self, core: &mut Core, control: Control, range_move: RangeMove) {
         self.log_change(core, control, Some(range_move), OnEffect::Nothing);
     }
@@ -85,7 +84,7 @@ impl ControlRecords {
         core.log(LaneId(0), TrackedRecord::Control(number), &record);
     }
 
-    /// Logs the end of leases that have no keys.
+    /// Logs the revocation of leases without keys.
     pub fn log_lease_ends(&mut self, core: &mut Core, leases: &[LeaseId]) {
         let at = core.order.counter();
         let number = self.add(at, ControlChange::Ended(leases.into()), OnEffect::LeasesEnded);
@@ -105,15 +104,16 @@ impl ControlRecords {
         self.newest
     }
 
-    /// A record is committed in entry `index` of lane 0. It takes effect when W has reached its stamp.
+    /// Called when a record is committed at `index` in lane 0. It takes effect once W reaches its
+    /// stamp.
     pub fn committed(&mut self, core: &mut Core, number: u64, index: u64) {
         let pending = self.pending.get_mut(&number).expect("logged by this engine");
         pending.index = Some(index);
         core.waiting.push(pending.stamp, Then::TakeEffect(number));
     }
 
-    /// W has reached the stamp of a committed record: sends it to all cores, where it takes effect. Stamps ascend, so this
-    /// happens in the order of the log.
+    /// Sends a committed record to all cores once W has reached its stamp. Stamps ascend, so
+    /// records are sent in log order.
     pub fn release(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
         let pending = self.pending.get_mut(&number).expect("a pending record");
         pending.sent = true;
@@ -121,14 +121,15 @@ impl ControlRecords {
         core.send_to_all(change, fx);
     }
 
-    /// The entry of lane 0 up to which all committed control records have taken effect; `u64::MAX`
-    /// if none waits for that.
+    /// The index in lane 0 up to which all committed control records have taken effect, or
+    /// `u64::MAX` if none is waiting.
     pub fn effective_index(&self) -> u64 {
         let next = self.pending.values().find(|pending| !pending.sent);
         next.and_then(|pending| pending.index).map_or(u64::MAX, |index| index - 1)
     }
 
-    /// A control record is in effect on one more core. If it is on all, returns what to do then.
+    /// Counts one core's acknowledgement. After the last one, returns the record's follow-up
+    /// action.
     pub fn done(&mut self, core: &Core, number: u64) -> Option<OnEffect> {
         let pending = self.pending.get_mut(&number).expect("a pending record");
         pending.acks += 1;
