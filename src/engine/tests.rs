@@ -1,5 +1,5 @@
-//! Runs all cores of a member in one thread, with logs in memory. Each core gets turns until no
-//! core has anything left to do.
+//! Engine tests. The harness runs all of a member's cores on one thread with in-memory logs, giving
+//! each core turns until all are idle.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -36,26 +36,27 @@ struct Node {
     order: Arc<Order>,
     engines: Vec<Engine>,
     mesh: Vec<VecDeque<(CoreId, CoreMessage)>>,
-    /// Per lane the records of its log.
+    /// Each lane's log records.
     log: Vec<Vec<(u8, Bytes)>>,
-    /// Per core the turns whose records are written, but not reported as durable.
+    /// For each core, the turns whose records are written but not yet reported as durable.
     written: Vec<VecDeque<u64>>,
     answers: BTreeMap<(u16, u64), Result<Answer, Error>>,
     watch: Vec<(StreamId, pb::WatchResponse)>,
     notes: Vec<Note>,
     build: Option<Box<CheckpointBuild>>,
-    /// Number of checkpoints that were requested. None is built.
+    /// The number of checkpoint builds requested. The harness runs none by itself.
     builds: usize,
-    /// How often the engine asked to build it without throttling.
+    /// How often the engine asked to speed up a build.
     hurried: usize,
-    /// How often it asked for the alarm `CORRUPT`, and the members whose checkpoints it wanted.
+    /// How often the engine asked to raise `CORRUPT`, and the members whose checkpoints it
+    /// requested.
     corrupt: usize,
     repairs: Vec<u64>,
     /// Whether the member has learned that it was removed.
     is_removed: bool,
-    /// Requests and answers to other members.
+    /// Requests, responses and memberships sent to other members.
     sent: Vec<(u64, PeerMessage)>,
-    /// Whether this member has asked for a pre-vote.
+    /// Whether this member has requested a pre-vote.
     has_stood: bool,
     next: u64,
     now_ms: u64,
@@ -175,7 +176,7 @@ impl Node {
         }
         for (id, answer) in fx.answers {
             let before = self.answers.insert((core as u16, id.number), answer);
-            assert!(before.is_none(), "answered twice");
+            assert!(before.is_none(), "replied twice");
         }
         for (stream, bytes) in fx.watch {
             let response = pb::WatchResponse::decode(bytes).expect("well encoded");
@@ -183,7 +184,7 @@ impl Node {
         }
     }
 
-    /// A turn in which a core learns that everything it has written is durable.
+    /// Runs a turn in which everything that the core has written becomes durable.
     fn turn_of_disk(&mut self, core: usize) {
         let persisted = self.written[core].drain(..).map(Input::Persisted).collect();
         self.turn(core, persisted);
@@ -195,7 +196,7 @@ impl Node {
             for core in 0..self.engines.len() {
                 self.turn_of_disk(core);
             }
-            // A core that raises the watermark wakes those that wait for it.
+            // A core that advances the watermark wakes the cores waiting for it.
             let quiet = self.order.watermark() == before
                 && self.mesh.iter().all(VecDeque::is_empty)
                 && self.written.iter().all(VecDeque::is_empty)
@@ -217,7 +218,7 @@ impl Node {
     fn ask(&mut self, core: usize, request: Request) -> Result<Answer, Error> {
         let id = self.send(core, request);
         self.settle();
-        self.answers.remove(&id).expect("answered")
+        self.answers.remove(&id).expect("a reply")
     }
 
     fn put(&mut self, core: usize, key: &str, value: &str) -> i64 {
@@ -242,7 +243,7 @@ impl Node {
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, Error> {
         let answer = self.ask(core, Request::Range(request))?;
-        let Reply::Range(reply) = answer.reply else { panic!("a range answers a range") };
+        let Reply::Range(reply) = answer.reply else { panic!("not a range reply") };
         let mut response = pb::RangeResponse::decode(reply.kvs.freeze()).expect("well encoded");
         response.count = reply.count;
         response.more = reply.more;
@@ -284,7 +285,7 @@ fn put_op(key: &str, lease: i64) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
-/// Builds the requested checkpoint. `spoil` may damage its file.
+/// Builds the requested checkpoint. `spoil` may corrupt its file.
 fn image_of(build: &CheckpointBuild, spoil: impl FnOnce(&mut [u8], &[BlockRef])) -> Arc<Base> {
     let mut file = Memory::new(1);
     let rows = build.image(&mut file).expect("memory has no errors");
@@ -315,7 +316,7 @@ fn puts_are_read_back_on_every_core_and_after_a_restart() {
 }
 
 #[test]
-fn a_limit_cuts_across_shards_and_the_count_does_not() {
+fn a_limit_applies_across_shards_but_not_to_the_count() {
     let mut node = two();
     for key in ["a", "b", "x", "y"] {
         node.put(0, key, key);
@@ -352,7 +353,7 @@ fn a_transaction_across_shards_is_one_revision() {
 }
 
 #[test]
-fn what_one_lane_lost_voids_what_others_hold_above_it() {
+fn a_revision_lost_in_one_lane_voids_later_ones_in_other_lanes() {
     let mut node = two();
     node.put(0, "a", "1");
     node.put(0, "x", "2");
@@ -369,7 +370,7 @@ fn what_one_lane_lost_voids_what_others_hold_above_it() {
 }
 
 #[test]
-fn compaction_hides_history_at_once_and_survives_a_restart() {
+fn compaction_hides_history_immediately_and_survives_a_restart() {
     let mut node = two();
     for n in 0..5 {
         node.put(0, "a", &n.to_string());
@@ -388,9 +389,9 @@ fn compaction_hides_history_at_once_and_survives_a_restart() {
     assert_eq!(node.all(1), "a=4@6");
 }
 
-/// The next epoch begins while the log is being installed.
+/// The next epoch starts while the log is still being applied.
 #[test]
-fn a_long_log_is_kept_as_a_whole() {
+fn a_long_log_is_fully_recovered() {
     let mut node = Node::new(1, 1);
     for n in 0..20 {
         node.put(0, &format!("key{n:02}"), &"v".repeat(100));
@@ -424,7 +425,7 @@ fn requests_follow_their_keys_while_a_range_moves() {
             ids.push(node.send(ids.len() % 2, Request::Put(put)));
         }
         node.settle();
-        ids.iter().for_each(|id| assert!(node.answers.remove(id).expect("answered").is_ok()));
+        ids.iter().for_each(|id| assert!(node.answers.remove(id).expect("a reply").is_ok()));
         expected.values_mut().for_each(|value| *value = round);
         let response = node.range(1, everything()).expect("a range");
         assert_eq!(response.count as usize, expected.len());
@@ -439,7 +440,7 @@ fn requests_follow_their_keys_while_a_range_moves() {
 }
 
 #[test]
-fn a_write_that_follows_its_key_is_not_slowed_down_twice() {
+fn a_rerouted_write_is_not_throttled_twice() {
     let mut node = two();
     node.put(0, "a", "1");
     for Engine { core, backpressure, .. } in &mut node.engines {
@@ -451,11 +452,11 @@ fn a_write_that_follows_its_key_is_not_slowed_down_twice() {
     let put = pb::PutRequest { key: "a".into(), value, ..Default::default() };
     let put = node.send(0, Request::Put(put));
     node.settle();
-    node.answers.remove(&put).expect("answered at once").expect("written");
+    node.answers.remove(&put).expect("an immediate reply").expect("written");
 }
 
 #[test]
-fn the_digest_is_etcds() {
+fn the_digest_matches_etcd() {
     let mut node = two();
     let hash = |node: &mut Node| {
         let answer = node.ask(1, Request::HashKv { revision: 0 }).expect("a digest");
@@ -471,7 +472,7 @@ fn the_digest_is_etcds() {
 }
 
 #[test]
-fn others_are_answered_while_much_is_digested() {
+fn a_large_digest_does_not_block_other_requests() {
     let mut node = Node::new(1, 1);
     for key in 0..200 {
         node.put(0, &key.to_string(), "");
@@ -486,7 +487,7 @@ fn others_are_answered_while_much_is_digested() {
 }
 
 #[test]
-fn a_watch_hears_every_revision_once_and_whole() {
+fn a_watch_receives_every_revision_exactly_once() {
     let mut node = two();
     node.put(0, "a", "1");
     let create = pb::WatchCreateRequest {

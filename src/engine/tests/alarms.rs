@@ -1,4 +1,4 @@
-//! Which requests are refused while an alarm is raised, and how alarms are ended.
+//! Raising and clearing alarms, and the requests that they reject.
 
 use super::*;
 use pb::AlarmType;
@@ -6,7 +6,7 @@ use pb::alarm_request::AlarmAction;
 
 fn alarm(node: &mut Node, core: usize, action: AlarmAction, alarm: i32, member_id: u64) -> String {
     let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
-    let answer = node.ask(core, Request::Alarm(request)).expect("an answer");
+    let answer = node.ask(core, Request::Alarm(request)).expect("a reply");
     let Reply::Alarms(alarms) = answer.reply else { panic!("alarms") };
     let texts = alarms.iter().map(|alarm| format!("{}:{}", alarm.member_id, alarm.alarm));
     texts.collect::<Vec<_>>().join(" ")
@@ -41,9 +41,9 @@ fn delete_op(key: &str) -> pb::request_op::Request {
     pb::request_op::Request::RequestDeleteRange(delete)
 }
 
-/// The answers are those of etcd 3.7.3, in the same order.
+/// The responses match etcd 3.7.3, including their order.
 #[test]
-fn alarms_are_raised_listed_and_ended_as_in_etcd() {
+fn alarms_are_raised_listed_and_cleared_as_in_etcd() {
     use AlarmAction::{Activate, Deactivate, Get};
     let mut node = two();
     let no_space = AlarmType::Nospace as i32;
@@ -73,7 +73,7 @@ fn alarms_are_raised_listed_and_ended_as_in_etcd() {
 }
 
 #[test]
-fn a_full_store_takes_nothing_that_makes_it_grow() {
+fn a_full_store_rejects_requests_that_would_grow_it() {
     let mut node = two();
     for key in ["a", "b", "x"] {
         node.put(0, key, "1");
@@ -87,9 +87,9 @@ fn a_full_store_takes_nothing_that_makes_it_grow() {
         assert_eq!(node.ask(core, txn_of(vec![put_op("a")])).err(), full);
         assert_eq!(node.ask(core, txn_of(vec![delete_op("a"), put_op("x")])).err(), full);
         let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 };
-        assert_eq!(node.ask(core, grant).err(), full, "refused before the ID is checked");
+        assert_eq!(node.ask(core, grant).err(), full, "rejected before the ID is checked");
         let unknown = node.put_leased(core, "a", "1", 99);
-        assert_eq!(unknown.err(), full, "refused before the lease is checked");
+        assert_eq!(unknown.err(), full, "rejected before the lease is checked");
     }
     assert_eq!(node.all(1), "a=1@2 b=1@3 x=1@4");
     node.ask(1, txn_of(vec![delete_op("a"), delete_op("x")])).expect("deletes");
@@ -102,11 +102,11 @@ fn a_full_store_takes_nothing_that_makes_it_grow() {
 }
 
 #[test]
-fn a_damaged_store_is_only_read() {
+fn a_corrupt_store_is_read_only() {
     let mut node = two();
     node.put(0, "a", "1");
     node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a grant");
-    node.put_leased(0, "x", "1", 7).expect("bound");
+    node.put_leased(0, "x", "1", 7).expect("attached");
     for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
         alarm(&mut node, 0, AlarmAction::Activate, kind as i32, 1);
     }
@@ -128,7 +128,7 @@ fn a_damaged_store_is_only_read() {
     for _ in 0..100 {
         node.tick(100);
     }
-    assert_eq!(node.all(1), "a=1@2 x=1@3", "leases do not end either");
+    assert_eq!(node.all(1), "a=1@2 x=1@3", "leases do not expire either");
     alarm(&mut node, 1, AlarmAction::Deactivate, AlarmType::Corrupt as i32, 1);
     for _ in 0..10 {
         node.tick(100);
@@ -137,7 +137,7 @@ fn a_damaged_store_is_only_read() {
 }
 
 #[test]
-fn an_answer_about_an_alarm_does_not_overtake_the_change_before_it() {
+fn an_alarm_reply_does_not_overtake_an_earlier_change() {
     let mut node = two();
     let request = |action: AlarmAction| {
         Request::Alarm(pb::AlarmRequest { action: action as i32, member_id: 1, alarm: 1 })
@@ -146,14 +146,14 @@ fn an_answer_about_an_alarm_does_not_overtake_the_change_before_it() {
         .map(|action| node.send(0, request(action)));
     node.settle();
     for id in ids {
-        let answer = node.answers.remove(&id).expect("answered").expect("done");
+        let answer = node.answers.remove(&id).expect("a reply").expect("done");
         assert!(matches!(answer.reply, Reply::Alarms(alarms) if alarms.len() == 1));
     }
     assert_eq!(get(&mut node, 1), "");
 }
 
 #[test]
-fn what_is_in_use_is_stated_for_the_quota_after_every_turn() {
+fn quota_usage_is_published_after_every_turn() {
     let mut node = two();
     let in_use = |node: &Node| {
         let sizes: usize = node.engines.iter().map(|engine| engine.stats().bytes_in_use).sum();
@@ -179,7 +179,7 @@ fn what_is_in_use_is_stated_for_the_quota_after_every_turn() {
 }
 
 #[test]
-fn a_member_alone_with_a_full_disk_accepts_no_new_data_until_it_has_space() {
+fn a_single_member_with_a_full_disk_rejects_new_data_until_it_has_space() {
     use AlarmAction::{Activate, Deactivate};
     let mut node = two();
     node.put(0, "a", "1");
@@ -204,7 +204,7 @@ fn a_member_alone_with_a_full_disk_accepts_no_new_data_until_it_has_space() {
     alarm(&mut node, 0, Activate, no_space, 1);
     full(&mut node, true);
     full(&mut node, false);
-    assert_eq!(get(&mut node, 0), "1:1", "an operator has to end the alarm about the quota");
+    assert_eq!(get(&mut node, 0), "1:1", "an operator has to clear the quota alarm");
     full(&mut node, true);
     let mut node = node.restart();
     alarm(&mut node, 0, Deactivate, no_space, 1);

@@ -1,5 +1,5 @@
-//! Users and roles on several cores. A change is answered when it is effective on all cores.
-//! Requests that were checked before a change are refused after it.
+//! Users and roles across cores. A change is acknowledged once it is in effect on all cores, and
+//! requests authorized before it are rejected after it.
 
 use cored_proto::authpb::{Permission, permission::Type};
 
@@ -19,7 +19,7 @@ impl Node {
         self.next += 1;
         self.turn(core, vec![Input::Request(RequestId { number, permit }, request)]);
         self.settle();
-        self.answers.remove(&(core as u16, number)).expect("answered")
+        self.answers.remove(&(core as u16, number)).expect("a reply")
     }
 }
 
@@ -59,7 +59,7 @@ fn put(key: &str) -> Request {
 /// etcd checks permissions when a request arrives, and again when it is applied. Users may change
 /// in between.
 #[test]
-fn what_was_checked_before_a_change_of_users_is_refused_after_it() {
+fn a_request_authorized_before_an_auth_change_is_rejected_after_it() {
     let mut node = guarded();
     let requests = || {
         let success = vec![put_op("a", 0), put_op("x", 0)];
@@ -81,14 +81,14 @@ fn what_was_checked_before_a_change_of_users_is_refused_after_it() {
             assert_eq!(refused, Some(Refusal::OldRevision.into()), "{request:?}");
         }
     }
-    let unasked = Node::new(1, 1).engines[0].auth().permit();
-    assert_eq!(node.ask_with(0, unasked, put("x")).err(), Some(Refusal::UserEmpty.into()));
+    let auth_disabled = Node::new(1, 1).engines[0].auth().permit();
+    assert_eq!(node.ask_with(0, auth_disabled, put("x")).err(), Some(Refusal::UserEmpty.into()));
     assert_eq!(node.all(0), before);
     assert_eq!(node.change_users(0, "bob", user("eve")), Err(Refusal::PermissionDenied.into()));
 }
 
 #[test]
-fn changes_of_users_are_decided_in_their_order_and_last() {
+fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
     let mut node = guarded();
     let by = Some(Principal { user: ROOT.into(), revision: 0 });
     let commands = [user("bob"), user("bob"), grant("bob", "r"), grant("bob", "r")];
@@ -97,7 +97,7 @@ fn changes_of_users_are_decided_in_their_order_and_last() {
         node.send(1, Request::Auth { by, command })
     });
     node.settle();
-    let answers = asked.map(|id| node.answers.remove(&id).expect("answered").map(drop));
+    let answers = asked.map(|id| node.answers.remove(&id).expect("a reply").map(drop));
     assert_eq!(answers, [Ok(()), Err(Refusal::UserAlreadyExist.into()), Ok(()), Ok(())]);
     for _ in 0..2 {
         for engine in &node.engines {
@@ -110,10 +110,10 @@ fn changes_of_users_are_decided_in_their_order_and_last() {
 }
 
 #[test]
-fn a_lease_ends_only_if_all_its_keys_may_be_written() {
+fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
     let mut node = guarded();
     node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600 }).expect("a grant");
-    node.put_leased(0, "x", "1", 7).expect("bound");
+    node.put_leased(0, "x", "1", 7).expect("attached");
     let ann = Principal { user: "ann".into(), revision: node.engines[0].auth().revision() };
     let forbidden = node.engines[0].auth().forbidden(Some(&ann), Access::Write);
     let forbidden = Arc::new(forbidden);
@@ -127,19 +127,19 @@ fn a_lease_ends_only_if_all_its_keys_may_be_written() {
     };
     let denied = Some(Refusal::PermissionDenied.into());
     node.ask(1, spare(&forbidden)).expect("only x");
-    node.put_leased(0, "a", "1", 7).expect("bound");
+    node.put_leased(0, "a", "1", 7).expect("attached");
     assert_eq!(node.ask(1, spare(&forbidden)).err(), denied);
-    // The second request waits for the first one, which is refused. The second one is permitted.
+    // The second request waits for the first, which is rejected, and is then permitted.
     let asked = [node.send(0, revoke(&forbidden)), node.send(1, revoke(&Arc::default()))];
     node.settle();
-    let [first, second] = asked.map(|id| node.answers.remove(&id).expect("answered").err());
+    let [first, second] = asked.map(|id| node.answers.remove(&id).expect("a reply").err());
     assert_eq!((first, second), (denied, None));
     assert_eq!(node.all(1), "");
     assert_eq!(node.ask(1, spare(&forbidden)).err(), None);
 }
 
 #[test]
-fn a_watcher_ends_when_its_client_may_not_read_its_keys_any_more() {
+fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
     let mut node = guarded();
     let revision = node.engines[1].auth().revision();
     let watch = |key: &str| {
@@ -155,7 +155,7 @@ fn a_watcher_ends_when_its_client_may_not_read_its_keys_any_more() {
         node.turn(1, inputs.map(|input| Input::Watch(stream, input)).into());
     }
     node.settle();
-    // A new user takes no permission from others.
+    // Adding a user does not affect others' permissions.
     node.change_users(0, ROOT, user("bob")).expect("added");
     assert!(node.watch.iter().all(|(_, response)| response.created && !response.canceled));
     node.watch.clear();
@@ -163,18 +163,19 @@ fn a_watcher_ends_when_its_client_may_not_read_its_keys_any_more() {
     node.change_users(0, ROOT, revoked).expect("revoked");
     node.put(0, "x", "1");
     node.settle();
-    let heard = node.watch.iter().map(|(stream, it)| (*stream, it.canceled, it.events.len()));
-    assert_eq!(heard.collect::<Vec<_>>(), [(ann, true, 0), (root, false, 1)]);
-    // This watcher was permitted before the change, and arrives after it.
+    let received = node.watch.iter().map(|(stream, it)| (*stream, it.canceled, it.events.len()));
+    assert_eq!(received.collect::<Vec<_>>(), [(ann, true, 0), (root, false, 1)]);
+    // This watcher was authorized before the change but arrives after it.
     node.watch.clear();
     node.turn(1, vec![Input::Watch(ann, watch("x"))]);
     node.settle();
     assert!(node.watch.last().is_some_and(|(_, response)| response.canceled));
 }
 
-/// The cores of a follower apply a control record one after the other, and a read can wait for it on the first one.
+/// A follower's cores apply a control record one after another, and a read may have waited for it
+/// only on the first.
 #[test]
-fn a_read_is_refused_although_the_core_of_its_shard_has_older_users() {
+fn a_read_is_rejected_even_if_the_shards_core_has_stale_users() {
     let mut node = guarded();
     let before = Arc::<crate::auth::Store>::default();
     let permit = before.permit();

@@ -1,4 +1,4 @@
-//! Automatic compaction, and its notes for the log.
+//! Automatic compaction and its log events.
 
 use super::*;
 use crate::config::Retention;
@@ -35,11 +35,11 @@ fn a_period_of_history_is_kept() {
     let both = |at| [(at, Step::Starting), (at, completed)];
     assert_eq!(steps(&mut node), [both(2), both(20)].concat());
     assert_eq!(compacted(&node), [20, 20]);
-    assert_eq!(node.all(1), "a=1@60 x=1@61", "the newest versions are kept");
+    assert_eq!(node.all(1), "a=1@60 x=1@61", "the latest versions are kept");
 }
 
 #[test]
-fn what_somebody_compacted_already_is_done() {
+fn a_revision_that_a_client_already_compacted_counts_as_completed() {
     let mut node = keeping(Retention::Period { ms: 1000 });
     for _ in 0..5 {
         node.put(0, "a", "1");
@@ -67,7 +67,7 @@ fn a_number_of_revisions_is_kept() {
 }
 
 #[test]
-fn a_damaged_store_keeps_its_history() {
+fn a_corrupt_store_keeps_its_history() {
     let mut node = keeping(Retention::Period { ms: 1000 });
     let alarm = pb::AlarmRequest { action: 1, member_id: 1, alarm: pb::AlarmType::Corrupt as i32 };
     node.put(0, "a", "1");

@@ -1,4 +1,4 @@
-//! When ranges move.
+//! Scheduling of range moves.
 
 use super::*;
 use crate::engine::moves::director::{Balance, RangeMoves};
@@ -6,7 +6,7 @@ use crate::keys::CoreId;
 use crate::route::balance::LaneLoad;
 
 #[test]
-fn a_move_with_much_to_send_waits_for_one_checkpoint() {
+fn a_large_move_waits_for_one_checkpoint() {
     let mut node = Node::start(2, 2, vec![Vec::new(); 2], None);
     let core = &mut node.engines[0].core;
     let mut moves = RangeMoves::new(2, 2);

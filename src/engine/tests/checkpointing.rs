@@ -1,9 +1,9 @@
-//! When checkpoints are made, and when requests wait for them.
+//! Checkpoint triggers, and write throttling during a build.
 
 use super::*;
 
-/// A node that makes a checkpoint when new versions need 2,000 bytes of memory. A put of `fill` needs
-/// 215. The size of the log does not matter here.
+/// A node that checkpoints once new versions use 2,000 bytes of memory, regardless of log size.
+/// Each put in `fill` uses 215 bytes.
 fn small() -> Node {
     let mut node = two();
     let coordinator = node.engines[0].coordinator.as_mut().expect("the core of lane 0");
@@ -15,13 +15,12 @@ fn fill(node: &mut Node, puts: usize) {
     for n in 0..puts {
         node.put(n % 2, &format!("key{n}"), &"v".repeat(100));
     }
-    // The cores report once a second how much they have used. The core of lane 0 checks it at the
-    // next tick.
+    // The cores report their usage once a second, and the coordinator checks it on the next tick.
     node.tick(1000);
     node.tick(1000);
 }
 
-/// A node that builds a checkpoint, and whose clients may write nothing for the next 0.3 seconds.
+/// A node with a build in progress, whose clients are fully throttled for the next 0.3 seconds.
 fn limited() -> Node {
     let mut node = small();
     fill(&mut node, 15);
@@ -33,7 +32,7 @@ fn limited() -> Node {
 }
 
 #[test]
-fn small_values_count_as_much_as_their_versions_need() {
+fn small_values_are_charged_by_the_memory_of_their_versions() {
     let mut node = small();
     fill(&mut node, 5);
     assert!(node.build.is_none());
@@ -41,10 +40,10 @@ fn small_values_count_as_much_as_their_versions_need() {
     assert_eq!(node.build.map(|build| build.at), Some(Revision(16)));
 }
 
-/// If a recorded epoch has voided records in the logs, a start must read the logs twice, until
-/// these records are recycled. So a checkpoint is made early.
+/// Recovery must read the logs twice as long as they contain void records, so a checkpoint is
+/// created early.
 #[test]
-fn an_image_is_made_where_something_in_the_logs_is_void() {
+fn void_records_in_the_logs_trigger_a_checkpoint() {
     let mut node = two();
     node.put(0, "a", "1");
     let torn = node.log[1].len();
@@ -61,7 +60,7 @@ fn an_image_is_made_where_something_in_the_logs_is_void() {
         node.tick(100);
         assert_eq!(node.builds, 1);
     }
-    let build = node.build.take().expect("asked for");
+    let build = node.build.take().expect("a requested build");
     node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
     node.settle();
     node.tick(100);
@@ -69,7 +68,7 @@ fn an_image_is_made_where_something_in_the_logs_is_void() {
 }
 
 #[test]
-fn an_image_is_built_without_pauses_when_much_is_written_meanwhile() {
+fn a_build_speeds_up_under_heavy_writes() {
     let mut node = small();
     fill(&mut node, 15);
     assert!(node.build.take().is_some());
@@ -77,18 +76,18 @@ fn an_image_is_built_without_pauses_when_much_is_written_meanwhile() {
     assert_eq!(node.hurried, 0);
     fill(&mut node, 10);
     assert!(node.hurried > 0);
-    // It is still the first checkpoint. The next one begins when that one is finished.
+    // The first checkpoint is still in progress. The next starts when it finishes.
     assert!(node.build.is_none());
 }
 
 #[test]
-fn an_image_that_a_client_waits_for_is_built_without_pauses() {
+fn a_build_runs_at_full_speed_when_a_client_waits_for_it() {
     let mut node = small();
     node.send(0, Request::Checkpoint);
     node.settle();
     assert!(node.build.take().is_some());
     assert_eq!(std::mem::take(&mut node.hurried), 1);
-    // The next client needs another one, which cannot begin before.
+    // The next client needs another checkpoint, which cannot start until this one finishes.
     node.put(0, "a", "1");
     node.send(0, Request::Checkpoint);
     node.settle();
@@ -96,9 +95,9 @@ fn an_image_that_a_client_waits_for_is_built_without_pauses() {
 }
 
 #[test]
-fn writers_are_slowed_down_when_they_outrun_an_image() {
+fn writes_are_throttled_when_they_outrun_a_build() {
     let mut node = limited();
-    let waits = node.send(0, put_long("a"));
+    let waits = node.send(0, large_put("a"));
     node.tick(100);
     assert!(!node.answers.contains_key(&waits));
     let delete = pb::DeleteRangeRequest { key: "key0".into(), ..Default::default() };
@@ -109,21 +108,21 @@ fn writers_are_slowed_down_when_they_outrun_an_image() {
 }
 
 #[test]
-fn nobody_is_slowed_down_when_the_image_is_ready() {
+fn throttling_stops_when_the_build_finishes() {
     let mut node = limited();
-    let waits = node.send(0, put_long("a"));
+    let waits = node.send(0, large_put("a"));
     node.settle();
     assert!(!node.answers.contains_key(&waits));
-    let build = node.build.take().expect("asked for");
+    let build = node.build.take().expect("a requested build");
     node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
     node.settle();
-    assert!(node.answers.remove(&waits).expect("answered").is_ok());
+    assert!(node.answers.remove(&waits).expect("a reply").is_ok());
 }
 
 #[test]
-fn nobody_waits_for_an_image_that_can_not_be_built() {
+fn throttling_stops_when_the_build_fails() {
     let mut node = limited();
-    let waits = [0, 1].map(|core| node.send(core, put_long("a")));
+    let waits = [0, 1].map(|core| node.send(core, large_put("a")));
     node.settle();
     assert!(waits.iter().all(|id| !node.answers.contains_key(id)));
     node.turn(0, vec![Input::Built(None)]);
@@ -132,21 +131,21 @@ fn nobody_waits_for_an_image_that_can_not_be_built() {
 }
 
 #[test]
-fn who_stops_answers_those_that_wait() {
+fn shutdown_fails_throttled_requests() {
     let mut node = limited();
-    let waits = node.send(1, put_long("a"));
+    let waits = node.send(1, large_put("a"));
     node.settle();
     (0..2).for_each(|core| node.turn(core, vec![Input::Stop]));
     node.settle();
-    assert_eq!(node.answers.remove(&waits).expect("answered").err(), Some(Error::Stopped));
+    assert_eq!(node.answers.remove(&waits).expect("a reply").err(), Some(Error::Stopped));
 }
 
-/// More requests wait than one turn processes. The core of lane 0, which does not stop yet, has
-/// sent one more message that turns back-pressure on.
+/// More requests are queued than one turn processes, and the coordinator, which is not stopping
+/// yet, sends one more message that enables backpressure.
 #[test]
-fn who_stops_is_held_up_no_more() {
+fn a_stopping_core_ignores_backpressure() {
     let mut node = limited();
-    let waits: Vec<_> = (0..100).map(|_| node.send(1, put_long("a"))).collect();
+    let waits: Vec<_> = (0..100).map(|_| node.send(1, large_put("a"))).collect();
     node.turn(1, vec![Input::Stop]);
     assert!(waits.iter().any(|id| !node.answers.contains_key(id)));
     node.mesh[1].push_back((
@@ -155,17 +154,17 @@ fn who_stops_is_held_up_no_more() {
     ));
     node.settle();
     for id in waits {
-        assert_eq!(node.answers.remove(&id).expect("answered").err(), Some(Error::Stopped));
+        assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Stopped));
     }
 }
 
-fn put_long(key: &str) -> Request {
+fn large_put(key: &str) -> Request {
     let (key, value) = (key.to_owned().into(), vec![7; 5000].into());
     Request::Put(pb::PutRequest { key, value, ..Default::default() })
 }
 
 #[test]
-fn short_writes_do_not_wait_for_long_ones() {
+fn small_writes_do_not_wait_for_large_ones() {
     let mut node = two();
     let Engine { core, backpressure, .. } = &mut node.engines[0];
     let put = |bytes| {
@@ -183,5 +182,5 @@ fn short_writes_do_not_wait_for_long_ones() {
         now_ms += 10;
         while backpressure.next(now_ms).is_some() {}
     }
-    assert!(!backpressure.is_empty(), "long writes wait");
+    assert!(!backpressure.is_empty(), "large writes wait");
 }

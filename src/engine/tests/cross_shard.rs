@@ -1,4 +1,4 @@
-//! Transactions over several shards. They must have the same answers as over one.
+//! Cross-shard transactions must give the same responses as single-shard ones.
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
@@ -7,8 +7,8 @@ use pb::request_op::Request as Op;
 use super::*;
 use crate::txn::{REPEATED_KEYS_MAX, Refusal};
 
-/// Two nodes with the same keys: one shard of the first owns all of them, and each shard of the second owns half. The
-/// values have more bytes than a transaction may copy from several shards.
+/// Two nodes with the same keys: in the first, one shard owns them all; in the second, each shard
+/// owns half. The values are larger in total than a transaction may copy across shards.
 fn filled() -> [Node; 2] {
     let mut nodes = [Node::new(2, 2), two()];
     for node in &mut nodes {
@@ -43,10 +43,10 @@ fn values(result: CompareResult, value: &str) -> pb::Compare {
     }
 }
 
-/// The answer of both nodes.
+/// Runs `txn` on both nodes, asserts that the responses match, and returns one.
 fn answer(nodes: &mut [Node; 2], txn: &pb::TxnRequest) -> pb::TxnResponse {
     let [one, several] = nodes.each_mut().map(|node| {
-        let answer = node.ask(1, Request::Txn(txn.clone())).expect("an answer");
+        let answer = node.ask(1, Request::Txn(txn.clone())).expect("a reply");
         let Reply::Txn(response) = answer.reply else { panic!("a transaction") };
         (answer.revision, response)
     });
@@ -77,7 +77,7 @@ fn only_what_a_transaction_needs_is_copied() {
 }
 
 #[test]
-fn values_are_compared_where_they_are() {
+fn values_are_compared_in_their_own_shard() {
     let mut nodes = filled();
     let (all, none) = (CompareResult::Less, CompareResult::Greater);
     for (compare, holds) in
@@ -90,7 +90,7 @@ fn values_are_compared_where_they_are() {
 }
 
 #[test]
-fn a_range_has_the_rows_that_its_transaction_leaves() {
+fn a_range_sees_earlier_writes_in_its_transaction() {
     let first = || read(pb::RangeRequest { limit: 1, ..Default::default() });
     for success in [
         vec![first(), delete("a", "z")],
@@ -101,7 +101,7 @@ fn a_range_has_the_rows_that_its_transaction_leaves() {
     }
 }
 
-/// Different shards own the first keys of these ranges.
+/// These empty ranges start in different shards.
 #[test]
 fn ranges_without_keys_need_no_shard() {
     let success = vec![delete("z", "y"), delete("b", "a")];
@@ -110,14 +110,14 @@ fn ranges_without_keys_need_no_shard() {
 }
 
 #[test]
-fn the_same_keys_cannot_be_read_again_and_again() {
+fn repeated_reads_of_the_same_keys_are_limited() {
     let txn = |count| {
         let all = read(pb::RangeRequest { count_only: true, ..Default::default() });
         let compare = vec![values(CompareResult::Less, "z")];
         let success = [vec![put_op("a00", 0)], vec![all; count]].concat();
         Request::Txn(pb::TxnRequest { compare, success, ..Default::default() })
     };
-    // Each range has 40 keys, and so has the compare.
+    // Each range covers 40 keys, and so does the compare.
     let most = REPEATED_KEYS_MAX / 40;
     for mut node in filled() {
         let written = node.ask(1, txn(most)).expect("not too many").revision;

@@ -1,4 +1,4 @@
-//! Member 1 of three, which follows member 2. The test speaks for the other members.
+//! Follower behavior. Member 1 of three follows member 2, and the test plays the other members.
 
 use raft::eraftpb::{Entry, MessageType};
 
@@ -13,14 +13,14 @@ use crate::request::{MemberChange, MemberError};
 
 const LEADER: u64 = 2;
 
-/// A member with this checkpoint, which has everything that the leader has.
+/// A caught-up follower with the given checkpoint.
 fn following(base: Option<Arc<Base>>) -> Node {
     let mut node = starting(base);
-    node.hear_of_leader();
+    node.receive_leader_frontier();
     node
 }
 
-/// The same, before it has heard of the leader.
+/// The same member before it has heard from the leader.
 fn starting(base: Option<Arc<Base>>) -> Node {
     Node::start_among(three(), 1, 1, vec![Vec::new()], base)
 }
@@ -31,7 +31,7 @@ fn three() -> Configuration {
 }
 
 impl Node {
-    fn hear_of_leader(&mut self) {
+    fn receive_leader_frontier(&mut self) {
         let zero: Arc<[u64]> = [0].into();
         let at = self.order.watermark();
         let frontier = Frontier { epoch: 5, at, commits: zero.clone(), replicated: zero };
@@ -43,7 +43,8 @@ impl Node {
         self.settle();
     }
 
-    /// Both cores begin to serve an epoch that has ended. Core 1 hears first that it has.
+    /// Makes both cores start serving an epoch that has already ended. Core 1 learns of the end
+    /// first.
     fn lead_too_late(&mut self, epoch: u64) {
         let at = self.order.watermark();
         let mut epochs = Epochs::default();
@@ -72,7 +73,7 @@ impl Node {
 }
 
 /// Removes the commit indexes from the records of all lanes.
-fn forget_commits(log: &mut [Vec<(u8, Bytes)>]) {
+fn clear_commit_indexes(log: &mut [Vec<(u8, Bytes)>]) {
     for (kind, record) in log.iter_mut().flatten() {
         let at = if *kind == StoredKind::HardState as u8 { 16 } else { 24 };
         let mut bytes = record.to_vec();
@@ -82,21 +83,22 @@ fn forget_commits(log: &mut [Vec<(u8, Bytes)>]) {
 }
 
 #[test]
-fn a_serializable_read_is_answered_as_soon_as_a_starting_member_can_serve() {
+fn a_serializable_read_completes_as_soon_as_a_starting_member_can_serve() {
     let read = pb::RangeRequest { serializable: true, ..everything() };
     for request in [Request::Range(read), Request::Watermark] {
         let mut node = starting(None);
         let id = node.send(0, request);
-        assert!(!node.answers.contains_key(&id), "it may have less than it has shown before");
-        node.hear_of_leader();
+        assert!(!node.answers.contains_key(&id), "its data may be older than before the restart");
+        node.receive_leader_frontier();
         assert!(node.answers.remove(&id).is_some_and(|answer| answer.is_ok()));
         assert!(node.sent.is_empty(), "the leader is not asked");
     }
 }
 
-/// Without a leader, a member shows what its logs prove to be committed, if it cannot have shown more before.
+/// Without a leader, a member serves what its logs prove to be committed, but only if it cannot
+/// have exposed more before.
 #[test]
-fn a_member_alone_shows_everything_or_nothing() {
+fn a_member_without_a_leader_serves_all_its_earlier_data_or_nothing() {
     let mut before = two();
     for key in ["a", "x", "b", "y"] {
         before.put(0, key, key);
@@ -112,24 +114,24 @@ fn a_member_alone_shows_everything_or_nothing() {
         let answer = node.answers.remove(&id);
         (node.order.watermark(), answer.map(|answer| answer.expect("a range").revision))
     };
-    // The commit index of the last entry was not logged.
+    // The last entry's commit index was not logged.
     assert_eq!(alone(&before.log), (Revision(3), None));
     log_commits(&mut before);
     assert_eq!(alone(&before.log), (Revision(5), Some(Revision(5))));
 
-    // Lane 0 has no writes, but the record of the epoch, which is not known to be committed.
+    // Lane 0 has no writes, only the epoch record, which is not known to be committed.
     let mut before = two();
     for key in ["x", "y"] {
         before.put(1, key, key);
     }
     log_commits(&mut before);
-    forget_commits(&mut before.log[..1]);
+    clear_commit_indexes(&mut before.log[..1]);
     assert_eq!(alone(&before.log), (Revision(1), None));
 }
 
-/// The frontier is late, or the disk of the leader is.
+/// The frontier is delayed, or the leader's disk is lagging.
 #[test]
-fn an_older_frontier_does_not_show_the_past_after_a_start() {
+fn an_old_frontier_does_not_expose_stale_data_after_a_restart() {
     let serves_at = |log: &[Vec<(u8, Bytes)>], at, commits: [u64; 2]| {
         let mut node = Node::start_among(three(), 2, 2, log.to_vec(), None);
         let epoch = node.engines[0].term();
@@ -145,7 +147,7 @@ fn an_older_frontier_does_not_show_the_past_after_a_start() {
     let first = commits(&before);
     before.put(1, "x", "2");
     let second = commits(&before);
-    assert!(!serves_at(&before.log, 2, first), "revision 3 was shown");
+    assert!(!serves_at(&before.log, 2, first), "revision 3 was visible");
     assert!(serves_at(&before.log, 3, second));
 
     before.ask(0, Request::Compact { revision: 3, physical: false }).expect("compacted");
@@ -153,15 +155,16 @@ fn an_older_frontier_does_not_show_the_past_after_a_start() {
     assert!(serves_at(&before.log, 3, commits(&before)));
 }
 
-/// The followers have committed revision 3, but the leader's disk is late: its reads still return revision 2.
+/// The followers have committed revision 3, but the leader's disk is lagging, so its reads still
+/// return revision 2.
 #[test]
-fn a_linearizable_read_after_a_start_is_not_ahead_of_the_leader() {
+fn a_linearizable_read_after_a_restart_is_not_ahead_of_the_leader() {
     let mut before = two();
     before.put(0, "a", "1");
     before.put(1, "x", "2");
     log_commits(&mut before);
     let commits = [0, 1].map(|at| before.engines[at].core.lanes[0].group.commit_index());
-    // Read-only transactions begin with `ReadIndex`.
+    // Read-only transactions start with `ReadIndex`.
     for request in [Request::Range(everything()), Request::ReadIndex] {
         let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
         let epoch = node.engines[0].term();
@@ -182,7 +185,7 @@ fn a_linearizable_read_after_a_start_is_not_ahead_of_the_leader() {
     }
 }
 
-/// Logs the newest commit indexes, as a member does when it ends.
+/// Logs the latest commit indexes, as a member does at shutdown.
 fn log_commits(node: &mut Node) {
     let mut fx = Effects::default();
     for engine in &mut node.engines {
@@ -196,7 +199,7 @@ fn log_commits(node: &mut Node) {
 }
 
 #[test]
-fn a_follower_keeps_no_times_of_leases() {
+fn a_follower_keeps_no_lease_timers() {
     let mut node = following(None);
     let grant = redo::Control::Grant { lease: LeaseId(7), ttl_s: 60 };
     node.engines[0].change_control(grant, None, &mut Effects::default());
@@ -204,9 +207,9 @@ fn a_follower_keeps_no_times_of_leases() {
     assert_eq!(coordinator.leases.ends.clock.by_end().count(), 0, "nothing would remove them");
 }
 
-/// The leader sends them again, or this member copies a checkpoint.
+/// The leader resends them, or this member copies a checkpoint.
 #[test]
-fn a_follower_takes_no_entries_for_which_it_has_no_memory() {
+fn a_follower_drops_entries_when_it_is_out_of_memory() {
     let mut node = following(None);
     let mut append = |limit, index, len| {
         let Engine { core, backpressure, .. } = &mut node.engines[0];
@@ -232,7 +235,7 @@ fn a_follower_takes_no_entries_for_which_it_has_no_memory() {
 }
 
 #[test]
-fn the_work_of_a_follower_has_no_time_limit() {
+fn requests_that_run_locally_on_a_follower_do_not_time_out() {
     let mut node = following(None);
     let id = node.send(0, Request::Checkpoint);
     node.settle();
@@ -240,13 +243,13 @@ fn the_work_of_a_follower_has_no_time_limit() {
     for _ in 0..100 {
         node.tick(100);
     }
-    assert!(!node.answers.contains_key(&id), "it is still being made");
+    assert!(!node.answers.contains_key(&id), "it is still being built");
     node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
     node.settle();
-    assert!(node.answers.remove(&id).expect("answered").is_ok());
+    assert!(node.answers.remove(&id).expect("a reply").is_ok());
 }
 
-/// Its control state says that the cluster goes back, but its log still gets entries from before that.
+/// Its control state shows a downgrade, but its log still receives entries from before that.
 #[test]
 fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     let mut node = starting(None);
@@ -262,9 +265,9 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     };
     node.order.ask_checkpoint();
     assert!(has_newer_formats_after_checkpoint(&mut node));
-    node.hear_of_leader();
+    node.receive_leader_frontier();
     assert!(!has_newer_formats_after_checkpoint(&mut node));
-    // The operator has asked again. Both records take effect between two ticks.
+    // The operator requests the downgrade again. Both records take effect between two ticks.
     for downgrade in [Downgrade::Begun, Downgrade::Written] {
         let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
         let version = redo::Control::Version(version);
@@ -273,7 +276,7 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     assert!(node.engines[0].stats().has_newer_formats);
 }
 
-/// Core 0 stood still when it was about to tell core 1 to serve.
+/// Core 0 stalled just before telling core 1 to serve.
 #[test]
 fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
@@ -285,7 +288,7 @@ fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
     let append = RaftMessage { msg_type, from, to, term: 7, commit: 1, entries, ..<_>::default() };
     node.hear(LEADER, PeerMessage::Raft(LaneId(1), append));
     node.lead_too_late(6);
-    // Core 1 has sent later entries before it began to serve, and they arrive only now.
+    // Core 1 sent later entries before it started serving, and they only arrive now.
     let piece = vec![crate::lane::Committed { index: 3, term: 7, data: Bytes::new() }].into();
     let message = epoch::Message::Committed { lane: LaneId(1), piece }.into();
     node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
@@ -296,7 +299,7 @@ fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
 }
 
 #[test]
-fn a_read_that_an_epoch_interrupts_begins_again() {
+fn a_read_interrupted_by_an_epoch_change_is_restarted() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
     let (at, zeros) = (node.order.watermark(), Arc::<[u64]>::from([0; 2]));
     let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
@@ -304,13 +307,13 @@ fn a_read_that_an_epoch_interrupts_begins_again() {
     let read = pb::RangeRequest { serializable: true, ..everything() };
     let id = node.send(1, Request::Range(read));
 
-    // Core 0 has begun to serve when the read arrives there.
+    // Core 0 has already started serving when the read arrives.
     node.lead_too_late(6);
     assert!(node.answers.remove(&id).is_some_and(|answer| answer.is_ok()));
 }
 
 #[test]
-fn a_follower_asks_again_when_the_leader_has_refused_a_request() {
+fn a_follower_retries_a_request_that_the_leader_rejected() {
     let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
     let read = Request::Range(everything());
     let behind = Error::Auth(crate::auth::Refusal::OldRevision);
@@ -323,7 +326,7 @@ fn a_follower_asks_again_when_the_leader_has_refused_a_request() {
         node.send(0, request);
         let (_, asker, first) = node.forwarded();
         assert_eq!(first, sent);
-        // The leader does not serve on all of its cores yet, or knows newer users.
+        // The leader is not serving on all cores yet, or has newer users.
         node.hear(LEADER, PeerMessage::Answered { asker, answer: Err(error) });
         node.send(0, Request::Range(everything()));
         assert!(node.sent.is_empty(), "not before the next tick");
@@ -336,7 +339,7 @@ fn a_follower_asks_again_when_the_leader_has_refused_a_request() {
 }
 
 #[test]
-fn a_follower_with_a_damaged_block_wants_the_alarm_and_another_checkpoint() {
+fn a_follower_with_a_corrupt_block_requests_the_alarm_and_a_peers_checkpoint() {
     let mut before = Node::new(1, 1);
     before.put(0, "a", "value");
     before.send(0, Request::Checkpoint);
@@ -357,7 +360,7 @@ fn a_follower_with_a_damaged_block_wants_the_alarm_and_another_checkpoint() {
         node.tick(100);
     }
     assert_eq!(node.corrupt, 3, "the alarm is still not raised");
-    assert!(node.repairs.contains(&3), "the leader may have no sound checkpoint");
+    assert!(node.repairs.contains(&3), "the leader's checkpoint may be corrupt too");
 }
 
 #[test]
@@ -374,13 +377,14 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
         let (commits, replicated) = (Arc::clone(&commits), Arc::clone(&replicated));
         PeerMessage::Frontier(Frontier { epoch, at, commits, replicated })
     };
-    // A member that knows what is committed installs it without a leader.
-    forget_commits(&mut before.log);
+    // Otherwise the member would apply the committed entries without waiting for a leader.
+    clear_commit_indexes(&mut before.log);
     let mut node = Node::start_among(three(), 2, 2, before.log, None);
     node.hear(LEADER, frontier(second));
     assert_eq!(node.order.watermark(), second);
 
-    // Core 0 begins a checkpoint at the second revision, but its message has not reached core 1 yet.
+    // Core 0 starts a checkpoint at the second revision, but its message has not reached core 1
+    // yet.
     node.order.ask_checkpoint();
     node.turn(0, Vec::new());
     node.turn(1, Vec::new());
@@ -390,7 +394,7 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
         matches!(freeze.1.message, Message::Checkpoint(checkpoint::Message::Freeze { at }) if at == second),
         "{freeze:?}"
     );
-    // Meanwhile both cores install the third revision, and core 1 learns of the compaction.
+    // Meanwhile both cores apply the third revision, and core 1 learns of the compaction.
     node.settle();
     assert_eq!(node.order.watermark(), third);
     assert_eq!(node.engines[1].core.control.compacted, third);
@@ -406,12 +410,13 @@ fn a_member_that_has_only_heard_of_a_removal_does_not_tell_the_removed_one() {
     let changed = Configuration { version: 1, members: remaining, ..three() };
     node.hear(LEADER, PeerMessage::Members(Arc::new(changed)));
     node.hear(3, PeerMessage::Members(Arc::new(three())));
-    // After a restart it would need the vote of member 3 again, because its log does not have the new list.
+    // Its log does not have the new membership, so after a restart it would need member 3's vote
+    // again.
     assert!(node.sent.iter().all(|(to, _)| *to != 3), "{:?}", node.sent);
 }
 
 #[test]
-fn a_new_member_is_not_removed_by_a_list_from_before_it_was_added() {
+fn a_new_member_is_not_removed_by_a_membership_from_before_it_was_added() {
     let list = Configuration { version: 2, ..three() };
     let mut node = Node::start_among(list, 1, 1, vec![Vec::new()], None);
     let without_it = |version| {
@@ -440,17 +445,17 @@ fn a_leader_changes_its_quorum_only_by_its_own_log() {
 }
 
 #[test]
-fn a_reply_of_another_kind_leaves_the_result_unknown() {
+fn a_mismatched_reply_leaves_the_outcome_unknown() {
     let mut node = following(None);
     let id = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
     let (_, asker, _) = node.forwarded();
     let answer = Ok(Answer { revision: node.order.watermark(), reply: Reply::Done });
     node.hear(LEADER, PeerMessage::Answered { asker, answer });
-    assert_eq!(node.answers.remove(&id).expect("answered").err(), Some(Error::Timeout));
+    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Timeout));
 }
 
 #[test]
-fn an_answer_that_arrives_after_the_end_of_its_epoch_is_not_sent() {
+fn a_reply_that_arrives_after_its_epoch_has_ended_is_dropped() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
     let (epoch, id) = (5, RequestId::of_member(7));
     node.engines[1].core.lead(epoch);
@@ -471,13 +476,13 @@ fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
     let id = RequestId::of_member(7);
     let asker = Asker { session: 9, core: CoreId(0), id };
     node.hear(3, PeerMessage::Forward { asker, request: Request::HashKv { revision: 0 } });
-    // It asks the leader how far it must have come.
+    // It first asks the leader for a confirmed revision.
     let (to, question, request) = node.forwarded();
     assert_eq!((to, request), (LEADER, Request::ReadIndex));
     let answer = Ok(Answer { revision: node.order.watermark(), reply: Reply::Done });
     node.hear(LEADER, PeerMessage::Answered { asker: question, answer });
     let Some((3, PeerMessage::Answered { asker: answered, answer })) = node.sent.pop() else {
-        panic!("no answer")
+        panic!("no response")
     };
     assert_eq!(answered, asker);
     assert!(matches!(answer.expect("a digest").reply, Reply::Hash { .. }));
@@ -492,7 +497,7 @@ fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
 }
 
 #[test]
-fn the_digest_of_another_member_arrives_or_the_request_ends() {
+fn a_peer_digest_request_completes_or_times_out() {
     let mut node = following(None);
     let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000 };
     let id = node.send(0, want.clone());
@@ -501,21 +506,21 @@ fn the_digest_of_another_member_arrives_or_the_request_ends() {
     let reply = Reply::Hash { hash: 8, compact_revision: -1, hash_revision: 4 };
     let answer = Ok(Answer { revision: Revision(5), reply });
     node.hear(3, PeerMessage::Answered { asker, answer });
-    let answer = node.answers.remove(&id).expect("answered").expect("a digest");
+    let answer = node.answers.remove(&id).expect("a reply").expect("a digest");
     assert_eq!(answer.revision, Revision(5));
 
     let lost = node.send(0, want.clone());
     node.turn(0, vec![Input::PeerGone(3)]);
-    assert_eq!(node.answers.remove(&lost).expect("answered").err(), Some(Error::Timeout));
+    assert_eq!(node.answers.remove(&lost).expect("a reply").err(), Some(Error::Timeout));
     let late = node.send(0, want);
     node.tick(999);
     assert!(!node.answers.contains_key(&late));
     node.tick(1);
-    assert_eq!(node.answers.remove(&late).expect("answered").err(), Some(Error::Timeout));
+    assert_eq!(node.answers.remove(&late).expect("a reply").err(), Some(Error::Timeout));
 }
 
 #[test]
-fn a_member_that_got_the_lead_while_it_was_about_to_stop_passes_it_on() {
+fn a_member_elected_just_before_shutdown_transfers_leadership() {
     let mut node = following(None);
     node.engines[0].core.lead(5);
     node.turn(0, vec![Input::Stop]);
@@ -524,7 +529,7 @@ fn a_member_that_got_the_lead_while_it_was_about_to_stop_passes_it_on() {
 }
 
 #[test]
-fn the_version_does_not_rise_while_a_member_is_away() {
+fn the_cluster_version_is_not_upgraded_while_a_member_is_down() {
     let mut node = following(None);
     let Engine { core, coordinator, .. } = &mut node.engines[0];
     let next = Release::from_number(Release::default().number() + 1);
@@ -535,7 +540,7 @@ fn the_version_does_not_rise_while_a_member_is_away() {
 }
 
 #[test]
-fn requests_of_all_cores_end_early_when_one_log_hangs() {
+fn requests_on_all_cores_fail_early_when_one_log_stalls() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
     let (at, zeros) = (node.order.watermark(), Arc::<[u64]>::from([0; 2]));
     let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
@@ -544,16 +549,16 @@ fn requests_of_all_cores_end_early_when_one_log_hangs() {
     let (_, asker, _) = node.forwarded();
     let answer = Ok(Answer { revision: at.next(), reply: Reply::Done });
     node.turn(1, vec![Input::Peer(LEADER, PeerMessage::Answered { asker, answer })]);
-    // Core 0 cannot write what this revision needs.
+    // Core 0's disk has stalled, so it cannot log this revision.
     node.order.note_hang(900);
     node.tick(999);
     assert!(!node.answers.contains_key(&id));
     node.tick(1);
-    assert_eq!(node.answers.remove(&id).expect("answered").err(), Some(Error::Timeout));
+    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Timeout));
 }
 
 #[test]
-fn a_learner_that_lacks_much_in_another_lane_is_not_promoted() {
+fn a_learner_that_lags_in_another_lane_is_not_promoted() {
     let mut list = three();
     list.members[2].is_learner = true;
     let mut node = Node::start_among(list, 2, 2, vec![Vec::new(); 2], None);
@@ -565,18 +570,18 @@ fn a_learner_that_lacks_much_in_another_lane_is_not_promoted() {
         refusal(&mut node, MemberChange::Promote(3)).1
     };
     assert_eq!(promote(&[3]), MemberError::LearnerNotReady);
-    assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "the others do not answer");
+    assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "the others do not respond");
 }
 
-/// A leader that removes itself sends that request to its successor at once.
+/// A leader that is being removed forwards that request to its successor immediately.
 #[test]
-fn a_new_leader_gives_the_others_time_to_answer_before_it_refuses_a_change() {
+fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
     let (ticks, error) = refusal(&mut starting(None), MemberChange::Remove(LEADER));
     assert_eq!((ticks, error), (ELECTION_TICKS + 1, MemberError::NotEnoughStarted));
 }
 
-/// Asks for a change as if this member had just begun to lead, and no other one answers. Returns after how many ticks it
-/// is refused, and why.
+/// Requests a change as if this member had just become leader and no peer responds. Returns after
+/// how many ticks it is rejected, and why.
 fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
     let Engine { core, coordinator, .. } = &mut node.engines[0];
     let (id, mut fx) = (RequestId::of_member(7), Effects::default());
@@ -589,16 +594,16 @@ fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
         core.lanes[0].update_replicated(0);
         members.proceed(core, &mut fx);
     }
-    panic!("it is not refused");
+    panic!("the change was not rejected");
 }
 
-/// Whether the member stands for election at the next tick of the Raft clock.
+/// Advances one Raft tick and returns whether the member campaigned.
 fn stands(node: &mut Node) -> bool {
     node.tick(100);
     std::mem::take(&mut node.has_stood)
 }
 
-/// Member `from` asks member `to` for a pre-vote, and its newest entry in lane 0 is `last`.
+/// A pre-vote request from a member whose last entry in lane 0 is `last`.
 fn pre_vote(from: u64, to: u64, last: Cut) -> PeerMessage {
     let (msg_type, Cut { index, term: log_term }) = (MessageType::MsgRequestPreVote, last);
     let term = log_term + 1;
@@ -607,7 +612,7 @@ fn pre_vote(from: u64, to: u64, last: Cut) -> PeerMessage {
 }
 
 #[test]
-fn a_member_that_starts_and_hears_no_leader_stands_before_the_election_timeout() {
+fn a_starting_member_without_a_leader_campaigns_before_the_election_timeout() {
     let mut node = starting(None);
     assert_eq!([(); 4].map(|()| stands(&mut node)), [false, false, true, true]);
     node.turn(0, vec![Input::Stop]);
@@ -615,12 +620,12 @@ fn a_member_that_starts_and_hears_no_leader_stands_before_the_election_timeout()
 }
 
 #[test]
-fn a_member_stands_early_if_it_has_more_entries_than_one_that_stands() {
+fn a_member_campaigns_early_if_its_log_is_ahead_of_the_candidates() {
     let mut before = two();
     before.put(0, "a", "a");
     let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
     let last = node.engines[0].core.lanes[0].group.last();
-    // A leader is heard after the start, and then no more.
+    // The member hears from a leader once after startup, and then never again.
     let (msg_type, term) = (MessageType::MsgHeartbeat, last.term);
     let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term, ..Default::default() };
     node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
@@ -633,7 +638,7 @@ fn a_member_stands_early_if_it_has_more_entries_than_one_that_stands() {
 }
 
 #[test]
-fn a_member_that_waits_long_for_entries_lets_others_stand_first() {
+fn a_lagging_member_lets_others_campaign_first() {
     let mut node = following(None);
     let frontier = Frontier {
         epoch: 5,

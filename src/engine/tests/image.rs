@@ -1,41 +1,41 @@
-//! Nodes with a damaged checkpoint.
+//! Nodes with a corrupt checkpoint.
 
 use super::*;
 use crate::txn::Refusal;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
-/// Makes a checkpoint whose first block is damaged.
-fn go_over_to_a_damaged_image(node: &mut Node) {
+/// Switches the node to a new checkpoint whose first block is corrupt.
+fn switch_to_corrupt_checkpoint(node: &mut Node) {
     let asked = node.send(0, Request::Checkpoint);
     node.settle();
     let base = build_damaged_image(node);
     node.turn(0, vec![Input::Built(Some(base))]);
     node.settle();
-    assert!(node.answers.remove(&asked).expect("answered").is_ok());
+    assert!(node.answers.remove(&asked).expect("a reply").is_ok());
 }
 
 /// Builds the requested checkpoint, and flips a bit in its first block.
 pub(super) fn build_damaged_image(node: &mut Node) -> Arc<Base> {
-    let build = node.build.take().expect("asked for");
+    let build = node.build.take().expect("a requested build");
     image_of(&build, |bytes, rows| bytes[rows[0].offset as usize + 40] ^= 1)
 }
 
 fn alarms(node: &mut Node, action: AlarmAction) -> usize {
     let alarm = AlarmType::Corrupt as i32;
     let request = pb::AlarmRequest { action: action as i32, member_id: 0, alarm };
-    let answer = node.ask(0, Request::Alarm(request)).expect("an answer");
+    let answer = node.ask(0, Request::Alarm(request)).expect("a reply");
     let Reply::Alarms(alarms) = answer.reply else { panic!("alarms") };
     alarms.len()
 }
 
 #[test]
-fn the_alarm_of_a_damaged_block_can_be_ended_and_comes_back_when_it_is_met_again() {
+fn a_cleared_corruption_alarm_is_raised_again_when_the_block_is_reread() {
     let mut node = Node::new(2, 2);
     for n in 0..100 {
         node.put(0, &format!("key-{n}"), "value");
     }
-    go_over_to_a_damaged_image(&mut node);
+    switch_to_corrupt_checkpoint(&mut node);
     assert_eq!(alarms(&mut node, AlarmAction::Get), 0, "the block was not read yet");
     for _ in 0..2 {
         assert_eq!(node.range(1, everything()).err(), Some(Error::Corrupt));
@@ -52,17 +52,17 @@ fn the_alarm_of_a_damaged_block_can_be_ended_and_comes_back_when_it_is_met_again
 }
 
 #[test]
-fn a_damaged_store_writes_nothing_by_itself() {
+fn a_corrupt_store_makes_no_background_writes() {
     let mut node = Node::new(1, 1);
     node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 4000 }).expect("a lease");
     node.put_leased(0, "a", "value", 7).expect("a put");
-    go_over_to_a_damaged_image(&mut node);
+    switch_to_corrupt_checkpoint(&mut node);
     assert_eq!(node.range(0, everything()).err(), Some(Error::Corrupt));
     node.tick(100);
     assert_eq!(alarms(&mut node, AlarmAction::Get), 1);
     let entries = node.log[0].len();
-    // In an undamaged store, the remaining time of the lease would be logged by then, and the lease
-    // would end.
+    // In a healthy store, the lease's remaining TTL would be logged during this time, and the lease
+    // would expire.
     for _ in 0..1000 {
         node.tick(10_000);
     }
@@ -71,7 +71,7 @@ fn a_damaged_store_writes_nothing_by_itself() {
 }
 
 #[test]
-fn no_lease_ends_while_it_is_unknown_which_keys_it_holds() {
+fn no_lease_is_revoked_while_its_keys_are_unknown() {
     let mut before = Node::new(2, 2);
     before.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a lease");
     before.put_leased(0, "a", "value", 7).expect("a put");
@@ -81,7 +81,7 @@ fn no_lease_ends_while_it_is_unknown_which_keys_it_holds() {
 
     let mut node = Node::start(2, 2, vec![Vec::new(); 2], Some(base));
     node.tick(100);
-    assert_eq!(alarms(&mut node, AlarmAction::Get), 1, "the start has read the block");
+    assert_eq!(alarms(&mut node, AlarmAction::Get), 1, "startup has read the block");
     assert_eq!(alarms(&mut node, AlarmAction::Deactivate), 1);
     node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a lease");
     for _ in 0..100 {
@@ -100,6 +100,6 @@ fn no_lease_ends_while_it_is_unknown_which_keys_it_holds() {
     let answer = node.ask(0, Request::LeaseLeases).expect("leases");
     assert!(
         matches!(answer.reply, Reply::Leases(leases) if leases == [LeaseId(7)]),
-        "the lease has not ended"
+        "the lease has not expired"
     );
 }

@@ -1,4 +1,4 @@
-//! A cluster that follows another one writes the revisions of that one, with the same numbers.
+//! A standby imports the source cluster's revisions under the same numbers.
 
 use cored_proto::authpb;
 use pb::compare::{CompareTarget, TargetUnion};
@@ -9,7 +9,8 @@ use crate::redo::{self, Change, FOLLOWS, Write};
 use crate::request::Import;
 use crate::txn::Refusal;
 
-/// The revisions from `first` on. Each has its keys; one without a value is deleted.
+/// An import of consecutive revisions from `first` on. Each lists its writes: `key=value` for a
+/// put, `key` for a delete.
 fn import(node: &Node, first: i64, revisions: &[&[&str]], is_last: bool) -> Request {
     let write = |(at, key): (i64, &&str)| {
         let (key, value) = key.split_once('=').map_or((*key, None), |(key, it)| (key, Some(it)));
@@ -29,23 +30,23 @@ fn import(node: &Node, first: i64, revisions: &[&[&str]], is_last: bool) -> Requ
 }
 
 #[test]
-fn users_and_roles_are_replaced_while_it_follows() {
+fn a_standby_replaces_its_users_and_roles() {
     let mut node = two();
     let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
     node.ask(1, Request::Alarm(follows)).expect("raised");
     let mut replace = |names: [&str; 2], enabled| {
-        let mut there = Store::default();
+        let mut source = Store::default();
         let users = names.map(|name| {
             let name = Bytes::from(name.to_owned());
             (name.clone(), Some(authpb::User { name, ..<_>::default() }))
         });
         let roles = vec![(names[1].to_owned().into(), Some(authpb::Role::default()))];
-        there.apply(&redo::Auth { enabled, revision: 9, users: users.into(), roles });
-        let users = Some(Arc::new(there.clone()));
+        source.apply(&redo::Auth { enabled, revision: 9, users: users.into(), roles });
+        let users = Some(Arc::new(source.clone()));
         let (epoch, first) = (node.order.epoch(), Revision(2));
         let import = Import { epoch, first, revisions: Vec::new(), users, is_last: false };
         node.ask(0, Request::Import(Box::new(import))).expect("imported");
-        assert!(node.engines.iter().all(|engine| engine.auth().record() == there.record()));
+        assert!(node.engines.iter().all(|engine| engine.auth().record() == source.record()));
     };
     replace(["root", "ann"], true);
     replace(["root", "bob"], false);
@@ -58,7 +59,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
     assert_eq!(
         node.ask(0, import(&node, 2, &[&["a=1"]], false)).err(),
         not_next,
-        "it does not follow"
+        "it is not a standby"
     );
     let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
     node.ask(1, Request::Alarm(follows)).expect("raised");
@@ -83,24 +84,24 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
     for _ in 0..300 {
         node.tick(100);
     }
-    assert_eq!(node.all(1), "b=2@4 x=1@2 y=leased@4", "the lease ends there, not here");
+    assert_eq!(node.all(1), "b=2@4 x=1@2 y=leased@4", "leases expire only on the source");
     let last = node.send(0, import(&node, 5, &[&["b"]], true));
     let late = node.send(0, import(&node, 6, &[], false));
     node.settle();
-    node.answers.remove(&last).expect("answered").expect("the last one");
-    let late = node.answers.remove(&late).expect("answered").err();
+    node.answers.remove(&last).expect("a reply").expect("the last one");
+    let late = node.answers.remove(&late).expect("a reply").err();
     assert_eq!(late, not_next, "the last one was logged, though it was not in effect");
     assert!(!node.engines.iter().any(Engine::follows));
     assert_eq!(node.put(1, "c", "1"), 6);
     assert_eq!(node.ask(0, import(&node, 7, &[&["a=1"]], false)).err(), not_next);
     node.tick(9_000);
-    assert_eq!(node.all(1), "c=1@6 x=1@2 y=leased@4", "the lease has its whole time again");
+    assert_eq!(node.all(1), "c=1@6 x=1@2 y=leased@4", "the lease has its full TTL again");
     (0..20).for_each(|_| node.tick(100));
     assert_eq!(node.all(1), "c=1@6 x=1@2");
 }
 
 #[test]
-fn a_transaction_from_before_the_last_import_does_not_use_what_it_has_read() {
+fn a_transaction_from_before_the_last_import_does_not_use_stale_reads() {
     let mut node = two();
     let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
     node.ask(1, Request::Alarm(follows)).expect("raised");
@@ -114,9 +115,9 @@ fn a_transaction_from_before_the_last_import_does_not_use_what_it_has_read() {
     let txn = pb::TxnRequest { compare: vec![absent], success, ..<_>::default() };
     let id = node.send(0, Request::Txn(txn));
     node.send(0, import(&node, 2, &[&["a=1"]], true));
-    // The other core, which has the second key, is late.
+    // The other core, which owns the second key, is delayed.
     (0..20).for_each(|_| node.turn_of_disk(0));
     node.settle();
-    assert_eq!(node.answers.remove(&id).expect("answered").err(), Some(Error::NoLeader));
+    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::NoLeader));
     assert_eq!(node.all(0), "a=1@2");
 }

@@ -12,7 +12,7 @@ fn key(n: usize) -> String {
     format!("{}{n:05}", ["b", "x"][n % 2])
 }
 
-/// A member with keys in one shard, and one with keys in two.
+/// Two nodes: one with all keys in one shard, and one with keys in two.
 fn filled(keys: usize, value: &str) -> [Node; 2] {
     [Node::new(2, 2), two()].map(|mut node| {
         (0..keys).for_each(|n| _ = node.put(0, &key(n), value));
@@ -45,7 +45,7 @@ fn a_large_deletion_is_one_revision_and_reads_continue_meanwhile() {
             let is_visible = node.order.watermark().0 == KEYS as i64 + 2;
             let read = node.send(0, Request::Range(pb::RangeRequest { limit: 1, ..everything() }));
             [1, 0].into_iter().for_each(|core| node.turn_of_disk(core));
-            assert!(versions(&node) - before <= 2 * CHUNK_WRITES, "a chunk for each turn");
+            assert!(versions(&node) - before <= 2 * CHUNK_WRITES, "one chunk per turn");
             let read = node.answers.remove(&read).expect("no read waits").expect("a range");
             let Reply::Range(reply) = read.reply else { panic!("a range") };
             assert_eq!(reply.count, if is_visible { 0 } else { KEYS as i64 });
@@ -68,7 +68,7 @@ fn a_crash_at_any_moment_keeps_all_keys_of_a_large_deletion_or_none() {
         let mut restarted = Node::start(2, 2, node.log.clone(), None);
         let found = restarted.all(0);
         assert!(found == all || found.is_empty(), "{found}");
-        // If the deletion is void, another lane uses its revision.
+        // If the deletion is void, another lane reuses its revision.
         let next = restarted.put(0, "z", "");
         assert_eq!(restarted.restart().all(0).trim(), format!("{found} z=@{next}").trim());
         outcomes.push(found.is_empty());
@@ -96,7 +96,7 @@ fn writes_to_other_keys_are_logged_behind_a_large_deletion() {
 }
 
 #[test]
-fn a_transaction_can_name_a_large_deletion_on_both_branches() {
+fn a_transaction_can_have_a_large_deletion_in_both_branches() {
     let [_, mut node] = filled(REPEATED_KEYS_MAX + 1, "");
     let request = Some(pb::request_op::Request::RequestDeleteRange(delete_all()));
     let failure = vec![pb::RequestOp { request }];
@@ -108,7 +108,7 @@ fn a_transaction_can_name_a_large_deletion_on_both_branches() {
 
 #[test]
 fn watchers_get_a_large_deletion_in_one_response_or_in_consecutive_fragments() {
-    // With their previous values, the events are larger than a fragment and than several reads of the history.
+    // With their previous values, the events exceed one fragment and need several history reads.
     for mut node in filled(KEYS, &"v".repeat(16 << 10)) {
         let pb::DeleteRangeRequest { key: from, range_end, .. } = delete_all();
         let all = pb::WatchCreateRequest { key: from, range_end, prev_kv: true, ..<_>::default() };
@@ -157,7 +157,7 @@ fn a_compaction_right_after_a_large_deletion_does_not_cancel_a_live_watcher() {
         ask(&mut node, Request::DeleteRange(delete_all()));
         ask(&mut node, put());
         let revision = ask(&mut node, put());
-        assert_eq!(node.watch.len(), 1, "only the response to the creation so far");
+        assert_eq!(node.watch.len(), 1, "only the create response so far");
         ask(&mut node, Request::Compact { revision, physical: true });
         node.settle();
         node.turn(1, vec![Input::Watch(StreamId(0), WatchInput::Sent { bytes: usize::MAX })]);

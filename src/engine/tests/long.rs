@@ -1,4 +1,4 @@
-//! Ranges that are too long for one turn of a core.
+//! Ranges that are too large for one turn.
 
 use super::*;
 use crate::request::{LongRange, Slice, SliceOutput};
@@ -27,7 +27,7 @@ fn read(node: &mut Node, long: &LongRange) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
-fn a_long_range_is_read_at_one_revision_whatever_happens_meanwhile() {
+fn a_large_range_is_read_at_one_revision_despite_concurrent_changes() {
     const KEYS: usize = 3000;
     let mut node = two();
     let value = "v".repeat(300);

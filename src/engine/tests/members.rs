@@ -1,12 +1,13 @@
-//! Changes of the list of members.
+//! Membership changes.
 
 use super::*;
 use crate::engine::members::{Message, receive};
 use crate::request::MemberChange;
 
-/// Otherwise, two members that restart could refuse each other, and neither can lead without the other.
+/// Otherwise two restarted members could reject each other, although neither can lead without the
+/// other.
 #[test]
-fn a_new_member_gets_its_vote_only_when_the_list_has_its_mark() {
+fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
     let mut node = Node::new(1, 1);
     node.turn(0, vec![Input::Mark { member: 1, mark: 71 }]);
     node.settle();
