@@ -1,7 +1,7 @@
-//! The coordinator: the parts of all subjects that only the core of lane 0 has. This file connects them.
+//! The coordinator: ties together the protocol state that exists only on lane 0's core.
 //!
-//! A range move excludes operations over all shards, and checkpoints with frozen shards. What must wait begins when the
-//! other one has ended.
+//! A range move is mutually exclusive with operations over all shards and with checkpoints that
+//! have frozen the shards. Whichever has to wait starts when the other finishes.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ use crate::order::Epochs;
 use crate::request::{Answer, Error, Reply, Request};
 use crate::route::ClaimId;
 
-/// What exists only while this member leads. It is dropped as a whole when the epoch ends.
+/// State that exists only on the leader. It is dropped as a whole when the epoch ends.
 #[derive(Default)]
 pub(super) struct Leadership {
     pub(super) records: ControlRecords,
@@ -50,7 +50,7 @@ pub(super) struct Leadership {
     pub(super) version: VersionChanges,
 }
 
-/// See the module's documentation. The parts beside `leading` keep something when an epoch ends.
+/// Unlike `leading`, the other fields keep some state across epochs.
 pub(super) struct Coordinator {
     /// The member ID that clients see.
     pub(super) member_id: u64,
@@ -68,7 +68,7 @@ pub(super) struct Coordinator {
     pub(super) epoch_end: EpochEnd,
     pub(super) replacement: LeaderReplacement,
     pub(super) leader_notes: LeaderNotes,
-    /// The large revision for which operations or a checkpoint wait.
+    /// The large revision that operations or a checkpoint are waiting for.
     awaited_large: Option<Revision>,
 }
 
@@ -100,7 +100,7 @@ impl Coordinator {
         }
     }
 
-    /// The member begins to lead.
+    /// Called on becoming leader.
     pub(super) fn begin(&mut self, core: &Core) {
         self.leading.proposed.begin(core);
         self.leading.transfer.begin(core);
@@ -109,7 +109,7 @@ impl Coordinator {
         self.leases.begin(core);
     }
 
-    /// The epoch has ended: forgets the clients that wait, and all changes that are not in effect.
+    /// Drops waiting clients and pending changes when the epoch ends.
     pub(super) fn leave(&mut self, core: &Core) {
         let committed = core.lanes[0].proposals.committed();
         self.epoch_end.effective = self.leading.records.effective_index().min(committed);
@@ -122,7 +122,7 @@ impl Coordinator {
         self.awaited_large = None;
     }
 
-    /// Whether nothing is left to do on a member that is stopping.
+    /// Whether no work remains at shutdown.
     pub(super) fn is_quiet(&self, core: &Core) -> bool {
         self.leading.records.is_empty()
             && self.leases.ends.is_idle()
@@ -130,7 +130,7 @@ impl Coordinator {
             && self.checkpoint.is_quiet(core.core_count)
     }
 
-    /// Carries out a request.
+    /// Executes a request that only the coordinator can handle.
     pub(super) fn command(
         &mut self,
         core: &mut Core,
@@ -192,17 +192,17 @@ impl Coordinator {
             Request::HashKv { revision } => ShardsOperations::hash(core, origin, revision),
             Request::Import(import) => Some(ShardsOperation::Import { import, origin }),
             Request::Hash => ShardsOperations::hash(core, origin, 0),
-            other => unreachable!("{other:?} is no command"),
+            other => unreachable!("{other:?} is not a coordinator request"),
         };
         if let Some(operation) = operation {
             self.begin_operation(core, operation, fx);
         }
     }
 
-    /// A control record is in effect on one more core.
+    /// Handles a core's acknowledgement of a control record.
     pub(super) fn control_done(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
         if !core.leads() {
-            // The record belongs to the epoch that has just ended, so no client waits for it.
+            // The record belongs to the epoch that just ended, so no client is waiting for it.
             return;
         }
         let Some(then) = self.leading.records.done(core, number) else { return };
@@ -231,7 +231,8 @@ impl Coordinator {
             }
             OnEffect::Alarm(told, origin) => {
                 let reply = Reply::Alarms(told.into_iter().collect());
-                // Writes that were accepted before are finished: who has raised `CORRUPT` may read what will stay.
+                // Wait for previously accepted writes, so that whoever raised `CORRUPT` reads the
+                // final state.
                 core.respond_at(core.order.counter(), origin, done(reply));
             }
             OnEffect::Renewed(ttls_s, revision, origin) => {
@@ -248,9 +249,10 @@ impl Coordinator {
         }
     }
 
-    /// Begins an operation now, or after a range move or a large revision that comes first.
+    /// Starts an operation, or queues it behind a range move or a large revision.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
-        // A planned move must wait for the end of a digest, which can take long. Nothing else waits for that.
+        // A planned move must wait for a running digest, which can be slow. Other operations should
+        // not queue behind that.
         let can_move = self.moves.has_move()
             && !self.checkpoint.excludes_moves()
             && !self.operations.has_digest();
@@ -268,14 +270,14 @@ impl Coordinator {
         self.check_ended(core, progress, fx);
     }
 
-    /// Begins the operations that waited for a move, because it has ended or cannot begin now.
+    /// Starts the operations that were waiting for a move that has finished or cannot start yet.
     fn begin_waiting_operations(&mut self, core: &mut Core, fx: &mut Effects) {
         for operation in std::mem::take(&mut self.operations.waiting) {
             self.begin_operation(core, operation, fx);
         }
     }
 
-    /// If an operation has ended, begins the range move that waited for it.
+    /// If an operation has finished, starts the range move that was waiting for it.
     fn check_ended(&mut self, core: &mut Core, progress: OperationProgress, fx: &mut Effects) {
         if progress == OperationProgress::Ended {
             self.operations.running -= 1;
@@ -283,7 +285,7 @@ impl Coordinator {
         }
     }
 
-    /// Begins the planned move, unless an operation over all shards runs, or a checkpoint has
+    /// Starts the planned move, unless an operation over all shards is running or a checkpoint has
     /// frozen the shards.
     fn begin_waiting_move(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.operations.running == 0 && !self.checkpoint.excludes_moves() {
@@ -291,16 +293,15 @@ impl Coordinator {
         }
     }
 
-    /// Begins to end leases that have expired or that clients revoke, if there is no such
-    /// operation.
+    /// Starts revoking expired and client-revoked leases, unless that is already under way.
     pub(super) fn end_leases(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.leases.ends.take_expired(core) {
             self.begin_operation(core, ShardsOperation::EndLeases, fx);
         }
     }
 
-    /// Returns whether a large revision is partly applied, and then requests a turn for when W has reached it. Work that is
-    /// O(versions above W) should wait for that (R16).
+    /// Returns whether a large revision is partly applied, and if so requests a turn for when W
+    /// reaches it. Work that is O(versions above W) should wait until then (R16).
     fn await_large_revision(&mut self, core: &mut Core) -> bool {
         let Some(at) = core.order.applying(core.now_ms()) else { return false };
         if self.awaited_large.replace(at) != Some(at) {
@@ -309,7 +310,7 @@ impl Coordinator {
         true
     }
 
-    /// Continues an import that has a large revision, and the operations that waited for one.
+    /// Continues an import with a large revision, and resumes operations that were waiting for one.
     pub(super) fn continue_large_revisions(&mut self, core: &mut Core, fx: &mut Effects) {
         let progress = self.imports.proceed(core, fx);
         self.check_ended(core, progress, fx);
@@ -319,14 +320,14 @@ impl Coordinator {
         }
     }
 
-    /// Whether the coordinator directs this operation. Others are transactions.
+    /// Whether `op` belongs to the coordinator rather than to a transaction.
     pub(super) fn directs(&self, op: ClaimId) -> bool {
         self.moves.is_operation(op)
             || self.leases.ends.is_operation(op)
             || self.imports.is_operation(op)
     }
 
-    /// A shard has granted a claim of an operation of the coordinator.
+    /// Handles a claim granted to one of the coordinator's operations.
     pub(super) fn claimed(
         &mut self,
         core: &mut Core,
@@ -341,7 +342,7 @@ impl Coordinator {
         self.check_ended(core, progress, fx);
     }
 
-    /// A shard has installed the end of leases, or revisions of another cluster.
+    /// Called when a shard has applied lease revocations or imported revisions.
     pub(super) fn installed(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let progress = match self.imports.is_operation(op) {
             true => self.imports.installed(core),
@@ -350,7 +351,7 @@ impl Coordinator {
         self.check_ended(core, progress, fx);
     }
 
-    /// A core has answered a query.
+    /// Handles a core's reply to a query.
     pub(super) fn query_answered(
         &mut self,
         core: &mut Core,
@@ -363,7 +364,7 @@ impl Coordinator {
         self.check_ended(core, progress, fx);
     }
 
-    /// Moves a range to another lane, unless another one moves.
+    /// Moves a range to another lane, unless a move is already planned or running.
     pub(super) fn move_range(
         &mut self,
         core: &mut Core,
@@ -376,21 +377,21 @@ impl Coordinator {
         }
     }
 
-    /// A range has moved: begins the operations that waited for that.
+    /// Finishes a range move and starts the operations that were waiting for it.
     pub(super) fn move_ended(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         self.moves.arrived(core, op, fx);
-        // A checkpoint may have waited for that, too.
+        // A checkpoint may have been waiting too.
         core.want_turn();
         self.begin_waiting_operations(core, fx);
     }
 
-    /// The revision that W must reach for the freeze; `None` if there is no such checkpoint, or
-    /// while a range is being moved.
+    /// The revision that W must reach before the freeze. `None` if no checkpoint is at that stage
+    /// or a range is moving.
     pub(super) fn checkpoint_awaits(&self) -> Option<Revision> {
         self.checkpoint.awaits().filter(|_| !self.moves.is_moving())
     }
 
-    /// Freezes all shards for a checkpoint, if W has reached the necessary revision.
+    /// Freezes all shards for a checkpoint, if W has reached the required revision.
     pub(super) fn freeze_for_checkpoint(
         &mut self,
         core: &mut Core,
@@ -404,28 +405,28 @@ impl Coordinator {
             return;
         }
         self.checkpoint.freeze(core, epochs, watermark, fx);
-        // No range can begin to move before the swap, which can take long if the build fails. So
-        // operations that waited for the next move begin now.
+        // No move can start before the swap, which may take long if the build fails, so stop
+        // holding operations back for it.
         self.begin_waiting_operations(core, fx);
     }
 
-    /// A core uses the new checkpoint.
+    /// Called when a core has switched to the new checkpoint.
     pub(super) fn swapped(&mut self, core: &mut Core, dropped: Vec<Replaced>, fx: &mut Effects) {
-        let Some(others_wait) = self.checkpoint.swapped(core, dropped, fx) else { return };
-        // A waiting move goes before the next checkpoint.
+        let Some(has_waiting_clients) = self.checkpoint.swapped(core, dropped, fx) else { return };
+        // A waiting move takes priority over the next checkpoint.
         self.begin_waiting_move(core, fx);
-        if others_wait {
+        if has_waiting_clients {
             self.checkpoint.begin_for_clients(core, fx);
         }
     }
 
-    /// Does what the coordinator must do from time to time. `lags` is whether this member lacks much of what the leader has.
+    /// Runs the coordinator's periodic work. `lags` is set if this member is far behind the leader.
     pub(super) fn tick(&mut self, core: &mut Core, lags: bool, fx: &mut Effects) {
         if core.is_stopping() {
             return self.checkpoint.stop_tick(core);
         }
         self.silent_cores.tick(core, fx);
-        // Others should be elected.
+        // Let other members win an election first.
         let should_follow = lags || self.disk.is_full || self.silent_cores.are_any();
         core.lanes[0].group.stand_late(should_follow);
         self.check_damage(core, fx);
@@ -453,23 +454,29 @@ impl Coordinator {
         self.end_deadlock(core, fx);
     }
 
-    /// A checkpoint waits for a move, the move for a quorum, and the quorum for a member that needs the checkpoint. The range
-    /// map may be in the log already, so only the end of the epoch cancels the move.
+    /// Breaks this deadlock: a checkpoint waits for a move, the move for a quorum, and the quorum
+    /// for a member that needs the checkpoint. The range map may already be in the log, so only
+    /// ending the epoch can cancel the move.
     fn end_deadlock(&self, core: &mut Core, fx: &mut Effects) {
         let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
         if self.checkpoint.awaits().is_some()
             && self.moves.waits_for_quorum(core.now_ms())
             && core.members.others().any(is_behind)
         {
-            core.give_up_lead(None, "the others cannot go on without a new checkpoint", fx);
+            core.give_up_lead(
+                None,
+                "the other members cannot proceed without a new checkpoint",
+                fx,
+            );
         }
     }
 
-    /// The member stops.
+    /// Starts shutdown.
     pub(super) fn stop(&mut self, core: &mut Core) {
         if core.leads() {
             self.leases.log_all_remaining(core, &mut self.leading.records);
-            // It was asked to pass the lead on before, but may have got it since then.
+            // A leadership transfer was already requested, but this member may have been elected
+            // since.
             core.order.leader().hand_to(None);
         }
     }

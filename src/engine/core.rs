@@ -1,5 +1,5 @@
-//! What all parts of the engine use: the lanes and shards of this core, its copy of the control
-//! state, the shared revision counter and watermark, messages to other cores, and answers.
+//! State shared by all parts of a core's engine: its lanes and shards, its copy of the control
+//! state, the revision counter and watermark, messages to other cores, and replies.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,82 +21,79 @@ use crate::release::Release;
 use crate::request::{Answer, Error, Reply, RequestId};
 use crate::shard::{Context, Outgoing};
 
-/// What a core does with entries that are committed.
+/// The core's role, which determines what it does with committed entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EpochRole {
-    /// Installs them in the order of revisions, as far as the leader allows (R8). A member begins
-    /// with this role.
+    /// Applies them in revision order, as far as the leader allows (R8). The initial role.
     Following,
-    /// Nothing: the member leads this epoch, and has installed its own writes already.
+    /// Nothing: the member leads this epoch and has already applied its own writes.
     Leading(u64),
-    /// Keeps them for later, because not all cores of the member have left this epoch.
+    /// Buffers them until all cores have left this epoch.
     Leaving(u64),
 }
 
-/// What a core can answer after a start. It never goes back.
+/// How far a core has come since startup. Only advances.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Readiness {
-    /// Nothing from its own data, which may be older than what it has shown before.
+    /// Serves nothing from local data, which may be older than what it returned before the restart.
     Starting,
-    /// The member has installed everything that its logs prove to be committed.
+    /// The member has applied everything that its logs prove to be committed.
     Restored,
-    /// The drive loop was told that this core can serve clients.
+    /// The drive loop has been told that this core can serve clients.
     Open,
 }
 
-/// Messages that wait on this core.
+/// Messages queued on this core.
 #[derive(Default)]
 struct Mailbox {
-    /// Messages of this core to itself.
+    /// Messages from this core to itself.
     local: VecDeque<Message>,
-    /// Messages that must be sent after the events of this turn (R11).
+    /// Messages that must be sent after this turn's events (R11).
     after_events: Vec<(CoreId, Message)>,
-    /// Messages that wait for a newer range map, each with the version that it needs.
+    /// Messages waiting for a newer range map, each with the version it needs.
     awaiting_map: Vec<(u64, Message)>,
-    /// Messages of an epoch that has not begun on this core yet.
+    /// Messages from an epoch that has not started on this core yet.
     early: Vec<(CoreId, CoreMessage)>,
 }
 
-/// See the module's documentation. Fields that change by a rule are private, and their methods tell the rule.
+/// Fields with an invariant are private; their methods document it.
 pub(super) struct Core {
     pub(super) id: CoreId,
-    /// Number of cores.
     pub(super) core_count: u16,
-    /// Number of lanes of all cores.
+    /// The number of lanes across all cores.
     pub(super) lane_count: u16,
     pub(super) order: Arc<Order>,
     pub(super) members: Membership,
-    /// On the coordinator: the marks of the members that this one is connected with, and its own.
+    /// Coordinator only: the directory IDs of this member and its connected peers.
     pub(super) marks: BTreeMap<u64, u64>,
-    /// On the coordinator: the releases of the members that this one was connected with, and its own.
+    /// Coordinator only: the releases of this member and of every peer it has connected to.
     pub(super) releases: BTreeMap<u64, Release>,
-    /// While this member leads: members that lack much in the lanes of a core, by core. The coordinator knows this of all
-    /// cores, the others only of themselves.
+    /// Leader only: for each core, the members that lag far behind in its lanes. The coordinator
+    /// tracks all cores; other cores track only themselves.
     behind: BTreeMap<CoreId, BTreeSet<u64>>,
     role: EpochRole,
-    /// The newest epoch that has ended, as far as this core knows.
+    /// The latest epoch that this core knows to have ended.
     ended: u64,
     /// This core's copy of the control state (R13).
     pub(super) control: ControlState,
-    /// The lanes of this core with their shards, in ascending order.
+    /// This core's lanes and their shards, in ascending order.
     pub(super) lanes: Vec<LaneState>,
     pub(super) answers: Answers,
     pub(super) waiting: Waiting,
     mailbox: Mailbox,
-    /// The events of this turn, for the cores whose clients watch the keys.
+    /// This turn's events, for the cores whose clients watch the keys.
     pub(super) outgoing: Outgoing,
     next_operation: u64,
     now_ms: u64,
     readiness: Readiness,
     is_stopping: bool,
-    /// Why this member has just given the lead up, or no longer follows the leader. For the log.
+    /// Why this member just stepped down or stopped following its leader, for logging.
     lead_ends: Option<&'static str>,
     wants_turn: bool,
     turn_watermark: Revision,
 }
 
 impl Core {
-    /// The core `id` of a member with `core_count` cores and `lane_count` lanes.
     pub(super) fn new(
         id: CoreId,
         (core_count, lane_count): (u16, u16),
@@ -132,22 +129,22 @@ impl Core {
         }
     }
 
-    /// The time in milliseconds. It never falls.
+    /// The monotonic time in milliseconds.
     pub(super) fn now_ms(&self) -> u64 {
         self.now_ms
     }
 
-    /// Sets the time, unless it is later already.
+    /// Advances the time, never backward.
     pub(super) fn advance(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
     }
 
-    /// Whether this is the core of lane 0, which has the coordinator.
+    /// Whether this is lane 0's core, which runs the coordinator.
     pub(super) fn is_coordinator(&self) -> bool {
         self.id == CoreId(0)
     }
 
-    /// A member with its name, for the log.
+    /// A member's ID and name, for logging.
     pub(super) fn named(&self, member: u64) -> Named {
         let known = self.control.known_members(&self.members.configuration);
         let known = known.members.iter().find(|known| known.id == member);
@@ -160,12 +157,12 @@ impl Core {
         self.wants_turn = false;
     }
 
-    /// The watermark at the beginning of this turn. Watchers get the events up to it (R11).
+    /// The watermark at the start of this turn. Watchers receive events up to it (R11).
     pub(super) fn turn_watermark(&self) -> Revision {
         self.turn_watermark
     }
 
-    /// There is work left, so the next turn begins at once, even without an input.
+    /// Requests another turn immediately, even without input.
     pub(super) fn want_turn(&mut self) {
         self.wants_turn = true;
     }
@@ -178,7 +175,8 @@ impl Core {
         self.wants_turn
     }
 
-    /// Whether this member has installed everything that its logs prove to be committed. It stays true.
+    /// Whether this member has applied everything that its logs prove to be committed. Once true,
+    /// stays true.
     pub(super) fn is_restored(&self) -> bool {
         self.readiness >= Readiness::Restored
     }
@@ -187,7 +185,7 @@ impl Core {
         self.readiness = self.readiness.max(Readiness::Restored);
     }
 
-    /// Whether this core serves clients. It stays true.
+    /// Whether this core serves clients. Once true, stays true.
     pub(super) fn is_open(&self) -> bool {
         self.readiness == Readiness::Open
     }
@@ -198,7 +196,7 @@ impl Core {
         fx.serves = true;
     }
 
-    /// Whether the member was told to stop. It stays true.
+    /// Whether the member is shutting down. Once true, stays true.
     pub(super) fn is_stopping(&self) -> bool {
         self.is_stopping
     }
@@ -207,8 +205,8 @@ impl Core {
         self.is_stopping = true;
     }
 
-    /// On the coordinator: steps down in lane 0, which ends the epoch (R6). A `successor` stands for election at once. The
-    /// `reason` is for the log.
+    /// Steps down in lane 0, which ends the epoch (R6). The `successor`, if any, campaigns
+    /// immediately. `reason` is logged. Coordinator only.
     pub(super) fn give_up_lead(
         &mut self,
         successor: Option<u64>,
@@ -224,7 +222,7 @@ impl Core {
         self.want_turn();
     }
 
-    /// Notes for the log why this member has just given the lead up, or no longer follows the leader.
+    /// Records, for logging, why this member just stepped down or stopped following its leader.
     pub(super) fn note_why_lead_ends(&mut self, reason: &'static str) {
         self.lead_ends = Some(reason);
     }
@@ -233,12 +231,14 @@ impl Core {
         self.lead_ends.take()
     }
 
-    /// Notes the members that lack much in the lanes of `core`. Returns whether that is news.
+    /// Records the members that lag far behind in the lanes of `core`. Returns whether the set
+    /// changed.
     pub(super) fn note_behind(&mut self, core: CoreId, members: &BTreeSet<u64>) -> bool {
         self.behind.insert(core, members.clone()).as_ref() != Some(members)
     }
 
-    /// On the coordinator of the leader: whether a member has nearly all entries of all lanes.
+    /// Whether a member has nearly all entries of all lanes. Valid only on the leader's
+    /// coordinator.
     pub(super) fn has_caught_up(&self, member: u64) -> bool {
         self.lanes[0].group.has_caught_up(member)
             && !self.behind.values().any(|behind| behind.contains(&member))
@@ -248,13 +248,13 @@ impl Core {
         self.role
     }
 
-    /// Begins to serve as part of the leader of `epoch`.
+    /// Starts serving as leader of `epoch`.
     pub(super) fn lead(&mut self, epoch: u64) {
         self.role = EpochRole::Leading(epoch);
         self.want_turn();
     }
 
-    /// Leaves `epoch`, and removes the requests and messages that belong to it (R6).
+    /// Leaves `epoch` and drops its requests and messages (R6).
     pub(super) fn leave(&mut self, epoch: u64) {
         self.role = EpochRole::Leaving(epoch);
         self.answers.leave();
@@ -267,7 +267,7 @@ impl Core {
         self.lanes.iter_mut().for_each(LaneState::leave);
     }
 
-    /// Begins to follow, after all cores have left the epoch.
+    /// Starts following, once all cores have left the epoch.
     pub(super) fn follow(&mut self) {
         self.role = EpochRole::Following;
         self.want_turn();
@@ -282,22 +282,22 @@ impl Core {
         self.ended = self.ended.max(epoch);
     }
 
-    /// Whether this core installs what another member, or an earlier epoch, has written.
+    /// Whether this core applies records written by another member or in an earlier epoch.
     pub(super) fn follows(&self) -> bool {
         self.role == EpochRole::Following
     }
 
-    /// Whether this core serves as part of the leader.
+    /// Whether this member is the leader and this core is serving.
     pub(super) fn leads(&self) -> bool {
         matches!(self.role, EpochRole::Leading(_))
     }
 
-    /// Whether this core has left an epoch, and does not follow yet.
+    /// Whether this core has left an epoch and is not following yet.
     pub(super) fn leaves(&self) -> bool {
         matches!(self.role, EpochRole::Leaving(_))
     }
 
-    /// The epoch of the messages that this core sends; 0 if it serves none.
+    /// The epoch that tags this core's messages, or 0 if it is not leading.
     pub(super) fn epoch(&self) -> u64 {
         match self.role {
             EpochRole::Leading(epoch) => epoch,
@@ -305,12 +305,12 @@ impl Core {
         }
     }
 
-    /// The release whose members must be able to read what this core writes and sends.
+    /// The release that must be able to read what this core writes and sends.
     pub(super) fn release(&self) -> Release {
         self.control.version.release
     }
 
-    /// The Raft term of this core's first lane, for the headers of responses.
+    /// The Raft term of this core's first lane, for response headers.
     pub(super) fn term(&self) -> u64 {
         self.lanes.first().map_or(0, |state| state.group.term())
     }
@@ -319,7 +319,7 @@ impl Core {
         CoreId(lane.0 % self.core_count)
     }
 
-    /// The place of one of this core's lanes in [`Core::lanes`].
+    /// The position of one of this core's lanes in [`Core::lanes`].
     pub(super) fn lane_index(&self, lane: LaneId) -> usize {
         assert_eq!(self.core_of(lane), self.id, "{lane:?} is on another core");
         usize::from(lane.0 / self.core_count)
@@ -339,7 +339,7 @@ impl Core {
         self.all_cores().filter(move |core| *core != this)
     }
 
-    /// A number for a new operation of this core.
+    /// Allocates an operation ID that is unique on this core.
     pub(super) fn new_operation(&mut self) -> u64 {
         self.next_operation += 1;
         self.next_operation - 1
@@ -381,7 +381,7 @@ impl Core {
         fx.mesh.push((to, CoreMessage { epoch: self.epoch(), message: message.into() }));
     }
 
-    /// As [`Core::send`], but another core gets the message after the events of this turn (R11).
+    /// Like [`Core::send`], but another core receives the message after this turn's events (R11).
     pub(super) fn send_after_events(&mut self, to: CoreId, message: impl Into<Message>) {
         if to == self.id {
             self.mailbox.local.push_back(message.into());
@@ -390,26 +390,26 @@ impl Core {
         }
     }
 
-    /// The events of this turn are sent: sends the messages that waited for that.
+    /// Sends the messages that were waiting for this turn's events to be sent.
     pub(super) fn events_sent(&mut self, fx: &mut Effects) {
         for (core, message) in std::mem::take(&mut self.mailbox.after_events) {
             self.post(core, message, fx);
         }
     }
 
-    /// The next message of this core to itself.
     pub(super) fn next_local(&mut self) -> Option<Message> {
         self.mailbox.local.pop_front()
     }
 
-    /// Whether no message is left that a turn must process or send.
+    /// Whether no message remains for this turn to process or send.
     #[cfg(any(test, feature = "sim"))]
     pub(super) fn has_sent_all(&self) -> bool {
         self.mailbox.local.is_empty() && self.mailbox.after_events.is_empty()
     }
 
-    /// Returns a message of another core, if it can be processed now. One that belongs to an epoch is dropped if that
-    /// epoch has ended, and kept for [`Core::take_early`] if it has not begun here yet.
+    /// Returns another core's message if it can be processed now. A message tied to an epoch is
+    /// dropped if that epoch has ended, or kept for [`Core::take_early`] if it has not started here
+    /// yet.
     pub(super) fn accept(&mut self, from: CoreId, message: CoreMessage) -> Option<Message> {
         if !message.message.is_of_epoch() || message.epoch == self.epoch() {
             return Some(message.message);
@@ -424,7 +424,7 @@ impl Core {
         std::mem::take(&mut self.mailbox.early)
     }
 
-    /// Processes `message` again when this core's range map has reached `version`.
+    /// Requeues `message` once this core's range map has reached `version`.
     pub(super) fn when_map(&mut self, version: u64, message: impl Into<Message>) {
         let message = message.into();
         if self.control.map.version() < version {
@@ -434,14 +434,14 @@ impl Core {
         }
     }
 
-    /// Releases the messages that waited for the range map that this core has now.
+    /// Requeues the messages that were waiting for the current range map.
     pub(super) fn release_awaiting_map(&mut self) {
         for (version, message) in std::mem::take(&mut self.mailbox.awaiting_map) {
             self.when_map(version, message);
         }
     }
 
-    /// Answers a request of this core; see [`Answers::answer`].
+    /// Replies to a request from one of this core's clients; see [`Answers::answer`].
     pub(super) fn answer(
         &mut self,
         id: RequestId,
@@ -451,7 +451,7 @@ impl Core {
         self.answers.answer(id, answer, fx);
     }
 
-    /// Answers a request that a client has sent to this core or to another one.
+    /// Replies to a request, on whichever core received it.
     pub(super) fn respond(
         &mut self,
         origin: Origin,
@@ -465,7 +465,7 @@ impl Core {
         }
     }
 
-    /// Answers when the watermark has reached `gate` (R1).
+    /// Replies once the watermark reaches `gate` (R1).
     pub(super) fn respond_at(
         &mut self,
         gate: Revision,
@@ -475,14 +475,13 @@ impl Core {
         self.waiting.push(gate, Then::Answer(origin, answer));
     }
 
-    /// Answers with control state. The answer waits until W has reached every revision that it may
-    /// depend on.
+    /// Replies with control state, once W has reached every revision that the reply may depend on.
     pub(super) fn answer_state(&mut self, origin: Origin, reply: Result<Reply, Error>) {
         let revision = self.order.watermark().max(self.control.newest_lease_end());
         self.respond_at(revision, origin, reply.map(|reply| Answer { revision, reply }));
     }
 
-    /// Appends a record without a revision to a lane of this core.
+    /// Appends a record that takes no revision to one of this core's lanes.
     pub(super) fn log(&mut self, lane: LaneId, item: TrackedRecord, record: &Record) {
         let release = self.release();
         let state = self.lane(lane);
@@ -490,13 +489,13 @@ impl Core {
         state.add_item(item, record.at());
     }
 
-    /// How many reads on this member have found a damaged block in the checkpoint.
+    /// The number of reads on this member that have hit a corrupt checkpoint block.
     pub(super) fn bad_reads(&self) -> u64 {
         self.lanes.first().map_or(0, |lane| lane.shard.store().bad_reads())
     }
 
-    /// Calls `read` and returns its result; `None` if a damaged block was read meanwhile. All cores
-    /// share the counter, so a read on another core can also be the reason.
+    /// Calls `read` and returns its result, or `None` if a corrupt block was read meanwhile. The
+    /// counter is shared, so a read on another core can also cause `None`.
     pub(super) fn unless_corrupt<T>(&mut self, read: impl FnOnce(&mut Core) -> T) -> Option<T> {
         let before = self.bad_reads();
         let found = read(self);

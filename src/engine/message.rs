@@ -1,8 +1,8 @@
-//! Messages between the cores of a member, and which subject gets them. Each subject has an enum of its own in its
-//! folder, beside the function that processes it.
+//! Messages between a member's cores, and their dispatch. Each protocol module defines its own
+//! message enum, next to the function that handles it.
 //!
-//! Two cores get each other's messages in the order in which they were sent. Sending never waits: the number of client
-//! requests in flight is limited, and so is the number of messages that each of them causes.
+//! Messages between two cores arrive in order. Sending never blocks: the number of client requests
+//! in flight is bounded, and so is the number of messages per request.
 
 use super::peer_message::PeerMessage;
 use super::turn::Effects;
@@ -13,16 +13,15 @@ use super::{
 use crate::keys::CoreId;
 use crate::request::RequestId;
 
-/// Identifies the request that an answer belongs to.
+/// Where to send a request's reply.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Origin {
-    /// The core of the client's connection.
+    /// The core that owns the client's connection.
     pub core: CoreId,
-    /// The request on that core.
     pub id: RequestId,
 }
 
-/// A message between cores, with the epoch in which it was sent; 0 if there was none.
+/// A message between cores, tagged with the sender's epoch, or 0 if there was none.
 #[derive(Debug)]
 pub struct CoreMessage {
     pub(super) epoch: u64,
@@ -30,10 +29,10 @@ pub struct CoreMessage {
 }
 
 impl CoreMessage {
-    /// About how much memory the message needs, if another member has sent it; otherwise 0.
+    /// The approximate memory size of a message that came from another member; 0 for all others.
     #[must_use]
     pub fn peer_bytes(&self) -> usize {
-        /// For a message without entries.
+        /// The size of a message without entries.
         const LEAST: usize = 256;
         match &self.message {
             Message::Peer { message, .. } => LEAST + message.entry_bytes(),
@@ -43,7 +42,7 @@ impl CoreMessage {
     }
 }
 
-/// The content of a [`CoreMessage`]: a message of one subject.
+/// The payload of a [`CoreMessage`], by protocol.
 #[derive(Debug)]
 pub(super) enum Message {
     Requests(requests::Message),
@@ -58,15 +57,15 @@ pub(super) enum Message {
     Control(control::Message),
     Moves(moves::Message),
     Checkpoint(checkpoint::Message),
-    /// A message of another member, which another core has received.
+    /// A peer message that another core received.
     Peer {
-        /// The member.
+        /// The sending member.
         from: u64,
         message: Box<PeerMessage>,
     },
 }
 
-/// So that the code of a subject sends its own messages as they are.
+/// Lets each protocol send its own message type without wrapping it.
 macro_rules! from_subjects {
     ($($variant:ident($subject:ident)),*) => {$(
         impl From<$subject::Message> for Message {
@@ -93,9 +92,9 @@ from_subjects!(
 );
 
 impl Message {
-    /// Whether the message belongs to an epoch. Then it is valid only in the epoch in which it was
-    /// sent. All others are valid in every epoch. When an epoch ends, each core answers its waiting
-    /// requests with an error. An answer that arrives later cannot be confirmed any more (R7).
+    /// Whether the message is valid only in the epoch in which it was sent. When an epoch ends,
+    /// each core fails its pending requests, and a reply that arrives later can no longer be
+    /// confirmed (R7).
     pub(super) fn is_of_epoch(&self) -> bool {
         match self {
             Message::Requests(_) | Message::Operations(_) | Message::Confirmation(_) => true,
@@ -114,19 +113,21 @@ impl Message {
 }
 
 impl Engine {
-    /// Processes a message of another core.
     pub(super) fn core_message(&mut self, from: CoreId, message: CoreMessage, fx: &mut Effects) {
         if let Some(message) = self.core.accept(from, message) {
             self.message(from, message, fx);
         }
     }
 
-    /// Processes the messages of this core to itself.
+    /// Processes this core's messages to itself.
     pub(super) fn run_local(&mut self, fx: &mut Effects) {
         for count in 0_u64.. {
             let Some(message) = self.core.next_local() else { return };
-            // So the simulation tells the seed, and does not hang.
-            assert!(!cfg!(any(test, feature = "sim")) || count < 1 << 20, "a turn never ends");
+            // Fail instead of looping forever, so that the simulation reports the seed.
+            assert!(
+                !cfg!(any(test, feature = "sim")) || count < 1 << 20,
+                "the turn does not terminate"
+            );
             self.message(self.core.id, message, fx);
         }
     }

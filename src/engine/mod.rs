@@ -1,35 +1,36 @@
-//! The engine of one core: its shards and lanes, operations over several shards, and the requests
-//! and watch streams of its clients.
+//! The per-core engine: shards and lanes, cross-shard operations, and the requests and watch
+//! streams of the core's clients.
 //!
-//! A turn is [`Engine::begin`], one [`Engine::step`] for each [`Input`], then [`Engine::flush`].
-//! They do no I/O, they only fill [`Effects`]. The core's drive loop (`node::core`) carries these
-//! out: it appends records to the log, sends messages to other cores and members, and delivers
-//! answers. The simulation runs the same code from one seed.
+//! A turn is [`Engine::begin`], one [`Engine::step`] per [`Input`], then [`Engine::flush`]. These
+//! do no I/O; they only fill [`Effects`]. The core's drive loop (`node::core`) executes the
+//! effects: it appends records to the log, sends messages to other cores and members, and delivers
+//! responses. The simulation runs the same code from a seed.
 //!
 //! ```text
 //! request ─▶ requests ─▶ (this or another core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
-//!               │            the answer is in `waiting` ◀── watermark ◀── committed
-//!               ├─▶ operations::transactions: latch, read, log one record, install, release
+//!               │            the reply is in `waiting` ◀── watermark ◀── committed
+//!               ├─▶ operations::transactions: latch, read, log one record, apply, release
 //!               ├─▶ reads::sharded: read several shards at one revision, merge
-//!               └─▶ coordinator (core of lane 0): leases, compaction, members, alarms
+//!               └─▶ coordinator (lane 0's core): leases, compaction, members, alarms
 //! ```
 //!
-//! Each subject has its own state and its own folder, which begins with a page that tells its protocol. A folder has
-//! both the code for the core of lane 0 and the code for every core. The methods of a part get the `Core`, which all parts use.
+//! Each protocol has its own state and its own module, whose documentation describes it. A module
+//! holds both the coordinator's side and the per-core side. State shared between protocols is in
+//! `Core`, which their methods take as an argument.
 //!
 //! ```text
-//! turn         the engine's interface                  core          what all parts use
+//! turn         the engine's interface                  core          state shared by all protocols
 //! message      messages between cores                  peer_message  messages between members
-//! waiting      what waits for the watermark
+//! waiting      actions gated on the watermark
 //!
-//! requests      a client's request on the leader        lanes         shards, records, the log
-//! operations    changes of several shards               moves         ranges move between shards
-//! reads         reads over several shards               control       leases, alarms, users, compaction
-//! watches       watch streams and the shards            checkpoint    makes checkpoints
-//! forwarding    requests while another member leads     members       the members and their changes
-//! epoch         how an epoch begins and ends            confirmation  whether this member still leads
-//! transfer      gives the leadership to another one     coordinator   what only the core of lane 0 has
-//! reports       for operators
+//! requests      client requests on the leader           lanes         shards, records, the log
+//! operations    cross-shard writes                      moves         range moves between shards
+//! reads         cross-shard reads                       control       leases, alarms, users, compaction
+//! watches       watch streams                           checkpoint    checkpoint creation
+//! forwarding    requests while another member leads     members       membership changes
+//! epoch         elections and epoch changes             confirmation  leadership checks for reads
+//! transfer      leadership transfer                     coordinator   extra state on lane 0's core
+//! reports       statistics and log events
 //! ```
 
 mod checkpoint;
@@ -98,7 +99,7 @@ use watches::Watches;
 /// The state of one core.
 pub struct Engine {
     core: Core,
-    /// Only on the core of lane 0.
+    /// Present only on lane 0's core.
     coordinator: Option<Box<Coordinator>>,
     follower: Follower,
     forwarding: Forwarding,
@@ -117,14 +118,14 @@ pub struct Engine {
     raft_tick_due_ms: u64,
     /// See [`CoreStats::late_heartbeats`].
     late_heartbeats: u64,
-    /// Most bytes of entries that a lane keeps in memory for members that do not answer.
+    /// Per-lane limit on the entries retained in memory for unresponsive members.
     kept_bytes_max: u64,
-    /// The same while another member copies a checkpoint of this one.
+    /// Replaces `kept_bytes_max` while another member is copying this member's checkpoint.
     copied_bytes_max: u64,
 }
 
 impl Engine {
-    /// Creates the engine of a core. It does not serve yet.
+    /// Creates a core's engine, which does not serve clients yet.
     #[must_use]
     pub fn new(setup: Setup) -> Engine {
         let Start { at, control, epochs, cuts, has_void, members: known, proven } = setup.start;
@@ -135,11 +136,11 @@ impl Engine {
         let lanes = setup.groups.into_iter().map(|(lane, LanePast { group, draft })| {
             let mut shard = Shard::default();
             let owned = control.map.of_lane(lane).collect();
-            // The base records a damaged block. The leader finds it there and raises the alarm. Each
-            // core reads all blocks with keys of leases, so the value is the same on all cores.
+            // The base records any corrupt block, and the leader raises the alarm from there. Every
+            // core reads all blocks with leased keys, so all cores compute the same value.
             are_keys_known &= match draft {
                 Some(draft) => {
-                    assert!(draft.knows(&control.map), "the draft has another range map");
+                    assert!(draft.knows(&control.map), "the draft has a different range map");
                     draft.begin(&mut shard, owned)
                 }
                 None => shard.begin(owned, base.as_ref()),
@@ -189,15 +190,14 @@ impl Engine {
         }
     }
 
-    /// Begins a turn and loads the watermark. The caller must call this before it takes the
-    /// messages of other cores, and then pass all of them to this turn. So this core has all events
-    /// up to that watermark (R11).
+    /// Starts a turn and loads the watermark. Call this before draining the messages from other
+    /// cores, and pass all of them to this turn, so that the core has every event up to that
+    /// watermark (R11).
     pub fn begin(&mut self) {
         self.core.begin_turn();
         self.follower.begin_turn();
     }
 
-    /// Processes one input.
     pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
         let Engine { core, reads, .. } = self;
@@ -234,7 +234,7 @@ impl Engine {
         self.run_local(fx);
     }
 
-    /// Ends a turn: proposes the new records, raises the watermark, and releases the answers that
+    /// Finishes a turn: proposes new records, advances the watermark, and releases the replies that
     /// it covers.
     pub fn flush(&mut self, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
@@ -255,8 +255,8 @@ impl Engine {
             let watermark = self.publish(fx);
             self.release(watermark, fx);
             self.run_local(fx);
-            // A checkpoint at this watermark needs the control records up to it. They have taken
-            // effect now.
+            // A checkpoint at this watermark needs the control records up to it, which have now
+            // taken effect.
             if let Some(coordinator) = &mut self.coordinator {
                 let epochs = self.follower.epochs();
                 coordinator.freeze_for_checkpoint(&mut self.core, epochs, watermark, fx);
@@ -279,82 +279,83 @@ impl Engine {
         }
         self.core.events_sent(fx);
         self.reports.usage(&self.core);
-        // `Watches::advance` has changed which revision the watchers wait for, and the watermark may
-        // have reached it already. Reads of keys that have just arrived here may wait, too.
+        // `Watches::advance` may have changed the revision that watchers wait for, and the
+        // watermark may already have reached it. Reads of keys that just moved here may also be
+        // pending.
         let is_settled = self.update_awaited() && self.requests.is_empty();
         if !is_settled || self.has_batch() {
             self.core.want_turn();
         }
     }
 
-    /// Whether the next turn should begin at once, even without an input.
+    /// Whether the next turn should start immediately, even without input.
     #[must_use]
     pub fn wants_turn(&self) -> bool {
         self.core.wants_turn()
     }
 
-    /// Number of answers on this core that wait for the watermark.
+    /// The number of replies on this core that are waiting for the watermark.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.core.waiting.answers()
     }
 
-    /// Whether this core serves clients as part of the leader.
+    /// Whether this member is the leader and this core is serving clients.
     #[must_use]
     pub fn serves(&self) -> bool {
         self.core.leads()
     }
 
-    /// The Raft term of this core's first lane, for the headers of responses.
+    /// The Raft term of this core's first lane, for response headers.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.core.term()
     }
 
-    /// The users and roles that are in effect on this core.
+    /// The users and roles in effect on this core.
     #[must_use]
     pub fn auth(&self) -> &Arc<auth::Store> {
         &self.core.control.auth
     }
 
-    /// The version of the cluster that is in effect on this core.
+    /// The cluster version in effect on this core.
     #[must_use]
     pub fn version(&self) -> ClusterVersion {
         self.core.control.version
     }
 
-    /// The alarms that are raised, on the core of lane 0. None on other cores.
+    /// The active alarms. Empty except on lane 0's core.
     #[must_use]
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         let all = self.core.control.alarms.of(0);
         if self.core.is_coordinator() { all.collect() } else { Vec::new() }
     }
 
-    /// The revisions that all cores of this member share.
+    /// The revision state shared by all cores of this member.
     #[must_use]
     pub fn order(&self) -> &Order {
         &self.core.order
     }
 
-    /// The revision of the newest write of this core that is not acknowledged.
+    /// The revision of this core's latest unacknowledged write.
     #[must_use]
     pub fn newest_write(&self) -> Option<Revision> {
         self.core.waiting.newest_answer()
     }
 
-    /// The sizes of the watch hub. O(watchers).
+    /// Watch hub statistics. O(watchers).
     #[must_use]
     pub fn watch_counts(&self) -> Counts {
         self.watches.counts()
     }
 
-    /// Whether all work of this core is finished after [`Input::Stop`].
+    /// Whether this core has finished all work after [`Input::Stop`].
     #[must_use]
     pub fn drained(&self) -> bool {
         self.log.has_ended() && self.is_finished()
     }
 
-    /// Whether only the last commit indexes may be missing in the log.
+    /// Whether shutdown is complete, except for logging the final commit indexes.
     fn is_finished(&self) -> bool {
         self.core.is_stopping()
             && self.core.lanes.iter().all(LaneState::is_quiet)
@@ -367,31 +368,31 @@ impl Engine {
             && self.coordinator.as_ref().is_none_or(|it| it.is_quiet(&self.core))
     }
 
-    /// Steps down in a lane of this core, as if it was lost. For the simulation.
+    /// Forces a step-down in one of this core's lanes. For the simulation.
     #[cfg(any(test, feature = "sim"))]
     pub fn lose(&mut self, lane: LaneId) {
         self.core.lane(lane).group.step_down();
     }
 
-    /// The size of all log entries that this core has in memory. For the simulation.
+    /// The size of this core's in-memory log entries. For the simulation.
     #[cfg(any(test, feature = "sim"))]
     pub fn entry_bytes(&self) -> u64 {
         self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
     }
 
-    /// The revision of the last compaction that is in effect on this core. For the simulation.
+    /// The compaction revision in effect on this core. For the simulation.
     #[cfg(any(test, feature = "sim"))]
     pub fn compacted(&self) -> Revision {
         self.core.control.compacted
     }
 
-    /// The version of the list of members that is in effect on this core. For the simulation.
+    /// The membership version in effect on this core. For the simulation.
     #[cfg(any(test, feature = "sim"))]
-    pub fn list_version(&self) -> u64 {
+    pub fn membership_version(&self) -> u64 {
         self.core.members.configuration.version
     }
 
-    /// Asserts the invariants of this core between two turns. For the simulation.
+    /// Asserts this core's invariants between turns. For the simulation.
     #[cfg(any(test, feature = "sim"))]
     pub fn check(&self) {
         let core = &self.core;
@@ -405,7 +406,7 @@ impl Engine {
         assert!(core.has_sent_all());
     }
 
-    /// Calls `act` with the coordinator, for what only the core of lane 0 gets.
+    /// Calls `act` with the coordinator. Panics unless this is lane 0's core.
     fn coordinate(&mut self, act: impl FnOnce(&mut Coordinator, &mut Core)) {
         let coordinator = self.coordinator.as_mut().expect("on the core of lane 0");
         act(coordinator, &mut self.core);
@@ -415,7 +416,7 @@ impl Engine {
         self.core.lanes.iter().any(|state| state.proposals.has_batch())
     }
 
-    /// Proposes the batches of all lanes, and does what their groups ask for.
+    /// Proposes every lane's batch and processes the output of its Raft group.
     fn drain_lanes(&mut self, fx: &mut Effects) {
         for lane_index in 0..self.core.lanes.len() {
             self.core.lanes[lane_index].propose();
@@ -429,7 +430,7 @@ impl Engine {
         }
     }
 
-    /// Finishes revisions (R2), publishes the watermark, and wakes the cores that wait for it.
+    /// Finishes revisions (R2), publishes the watermark, and wakes the cores waiting for it.
     fn publish(&mut self, fx: &mut Effects) -> Revision {
         let watermark = match self.core.role() {
             EpochRole::Leaving(_) => return self.core.order.watermark(),
@@ -451,8 +452,8 @@ impl Engine {
         watermark
     }
 
-    /// Sends the frontier to the followers (R8). Asks other members for the confirmations that
-    /// requests wait for (R7).
+    /// Sends the frontier to followers (R8) and requests the leadership confirmations that pending
+    /// requests need (R7).
     fn ask_others(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         if core.members.is_alone {
@@ -472,7 +473,7 @@ impl Engine {
         }
     }
 
-    /// Does the next part of long work. Each part is bounded, so that turns stay short.
+    /// Advances long-running work by one bounded step, so that turns stay short.
     fn continue_long_work(&mut self, fx: &mut Effects) {
         self.core.send_pieces(self.piece_bytes, fx);
         self.requests.process_waiting(&mut self.core, fx);
@@ -522,12 +523,12 @@ impl Engine {
         }
         self.log.tick(core, fx);
         let is_all_proven = self.follower.is_all_proven();
-        let answers_alone = self.forwarding.begin_to_answer_alone(core, is_all_proven);
+        let serves_alone = self.forwarding.begin_to_answer_alone(core, is_all_proven);
         if self.log.hangs(core.now_ms(), self.raft_tick_ms) {
             core.order.note_hang(core.now_ms());
         }
         if self.forwarding.tick(core, self.follower.last_part_ms(), self.raft_tick_ms, fx)
-            || answers_alone
+            || serves_alone
         {
             self.start_waiting(fx);
         }

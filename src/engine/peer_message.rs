@@ -1,5 +1,5 @@
-//! Messages between members. They can be lost, delayed or duplicated. Only requests and their answers
-//! are never duplicated.
+//! Messages between members. They can be lost, delayed or duplicated, except that forwarded
+//! requests and their responses are never duplicated.
 
 mod impossible;
 
@@ -18,82 +18,70 @@ use crate::mvcc::VERSION_BYTES;
 use crate::redo::{Configuration, Reader, Seen};
 use crate::request::{Answer, Error, Request, RequestId};
 
-/// A message from one member to another.
 #[derive(Clone, Debug)]
 pub enum PeerMessage {
-    /// A Raft message of one lane.
     Raft(LaneId, RaftMessage),
-    /// The sender has won lane 0 in `term`. It asks for the entries that it lacks in another lane
-    /// (R4).
+    /// The sender has won lane 0 in `term`, and requests the entries that it is missing in another
+    /// lane (R4).
     AskEntries {
-        /// The lane.
         lane: LaneId,
-        /// The term.
         term: u64,
         /// The sender's commit index.
         commit: u64,
-        /// The sender's newest entry.
+        /// The sender's last entry.
         last: Cut,
     },
-    /// The answer to [`PeerMessage::AskEntries`].
+    /// The response to [`PeerMessage::AskEntries`].
     SendEntries {
-        /// The lane.
         lane: LaneId,
-        /// The term of the question.
+        /// The term from the request.
         term: u64,
-        /// The entry at the receiver's commit index, which comes before `entries`.
+        /// The entry that precedes `entries`.
         previous: Cut,
-        /// All entries of the sender after it; empty if the receiver lacks none.
+        /// The sender's entries after it; empty if the receiver is missing none.
         entries: Vec<Committed>,
-        /// The sender's newest entry.
+        /// The sender's last entry.
         last: Cut,
     },
-    /// The members of the cluster. If the receiver is not one of them, it was removed.
+    /// The cluster membership. If the receiver is not in it, it was removed.
     Members(Arc<Configuration>),
-    /// The receiver needs entries that the sender has only in its newest checkpoint (R14).
+    /// The receiver needs entries that the sender has only in its latest checkpoint (R14).
     NeedsCheckpoint {
-        /// The lane.
         lane: LaneId,
-        /// The sender has the entries above this one in memory.
+        /// The sender has the entries after this index in memory.
         kept: u64,
     },
-    /// The sender leads. Followers may install everything up to this frontier (R8).
+    /// From the leader: followers may apply everything up to this frontier (R8).
     Frontier(Frontier),
-    /// A request of one of the sender's clients that only the leader can answer.
+    /// A client request that only the leader can serve.
     Forward {
-        /// Identifies the request at the sender.
         asker: Asker,
-        /// The request.
         request: Request,
     },
-    /// The answer to [`PeerMessage::Forward`].
+    /// The response to [`PeerMessage::Forward`].
     Answered {
-        /// Identifies the request at the receiver.
         asker: Asker,
-        /// The answer.
         answer: Result<Answer, Error>,
     },
-    /// The sender's disk is full, or has space. Members tell the leader again and again.
+    /// Whether the sender's disk is full. Sent to the leader periodically.
     Disk {
-        /// Whether it is full.
         is_full: bool,
     },
-    /// A simple token that the sender has issued. The engine does not get this message.
+    /// A simple token issued by the sender. Handled outside the engine.
     Login(Login),
-    /// Asks for a [`PeerMessage::Pong`] with the same number, to measure the round trip time. The
-    /// engine gets neither of them.
+    /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. Both
+    /// are handled outside the engine.
     Ping(u64),
-    /// The answer to [`PeerMessage::Ping`].
     Pong(u64),
 }
 
 impl PeerMessage {
-    /// The size of all log entries in the message.
+    /// The total size of the log entries in the message.
     pub(super) fn entry_bytes(&self) -> usize {
         self.sum_of_entries(<[u8]>::len)
     }
 
-    /// About how much memory the versions in these entries need when they are installed. O(size of the entries).
+    /// The approximate memory that the entries' versions need once applied. O(size of the entries).
     pub(super) fn version_bytes(&self) -> usize {
         self.sum_of_entries(|data| {
             let (mut reader, mut versions) = (Reader::new(data), 0);
@@ -115,45 +103,41 @@ impl PeerMessage {
     }
 }
 
-/// This member must copy the newest checkpoint of another one, because it needs entries that the
-/// other one has only there (R14).
+/// This member must copy another member's latest checkpoint, because it needs entries that the
+/// other has only there (R14).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeedsCheckpoint {
-    /// The other member.
+    /// The member to copy from.
     pub member: u64,
-    /// The lane.
     pub lane: LaneId,
-    /// The newest entry that the other member has only in its checkpoint.
+    /// The latest entry that the other member has only in its checkpoint.
     pub kept: u64,
 }
 
-/// Identifies a request that was sent to another member.
+/// Identifies a request sent to another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Asker {
-    /// The number of the core's start. Answers to requests from before the last start are ignored.
+    /// Changes on every restart, so that responses to requests from an earlier run are ignored.
     pub session: u64,
-    /// The core that sent the request.
     pub core: CoreId,
-    /// The request on that core.
     pub id: RequestId,
 }
 
-/// How far followers may install entries (R8). Everything up to `at` is committed, and is in the
-/// entries up to `commits`.
+/// How far followers may apply entries (R8). Everything up to `at` is committed and contained in
+/// the entries up to `commits`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frontier {
-    /// The epoch of the member that sends this.
+    /// The sender's epoch.
     pub epoch: u64,
-    /// The revision.
     pub at: Revision,
-    /// Per lane the index of a committed entry.
+    /// A committed index for each lane.
     pub commits: Arc<[u64]>,
-    /// Per lane the index up to which every member has the entries.
+    /// For each lane, the index that every member has replicated.
     pub replicated: Arc<[u64]>,
 }
 
 impl Engine {
-    /// Processes a message of another member, or passes it on to the core that it is for.
+    /// Handles a peer message, or forwards it to the core that it is meant for.
     pub(super) fn peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
         let core = &mut self.core;
         let to = match &message {
@@ -223,7 +207,7 @@ impl Engine {
         }
     }
 
-    /// The process of a member has ended, or cannot be reached.
+    /// Handles a member that has exited or is unreachable.
     pub(super) fn peer_gone(&mut self, member: u64, fx: &mut Effects) {
         self.forwarding.member_gone(&mut self.core, member, fx);
         if let Some(coordinator) = &mut self.coordinator {

@@ -1,8 +1,8 @@
-//! Everything that waits until the watermark reaches a revision, in one list. What must happen then is a closed enum, so
-//! nothing that waits can be forgotten.
+//! A single queue of everything that waits for the watermark to reach a revision. The actions form
+//! a closed enum, so that no kind of waiter can be overlooked.
 //!
-//! Two parts are not in the list, because they follow every step of the watermark: the watch hub and the frontier for the
-//! followers. They get another turn.
+//! The watch hub and the followers' frontier are not in the queue, because they track every advance
+//! of the watermark. They get another turn instead.
 
 use std::collections::VecDeque;
 
@@ -13,36 +13,37 @@ use super::turn::Effects;
 use crate::keys::{CoreId, Revision};
 use crate::request::{Answer, Error, RequestId};
 
-/// What happens when the watermark has reached a revision.
+/// An action to run when the watermark reaches a revision.
 #[derive(Debug)]
 pub(super) enum Then {
-    /// A request is answered (R1).
+    /// Reply to a request (R1).
     Answer(Origin, Result<Answer, Error>),
-    /// While another member leads: a client gets the answer of the leader (R7).
+    /// On a follower: deliver the leader's reply to a client (R7).
     Forwarded(RequestId, Result<Answer, Error>),
-    /// While another member leads: this one reads for a client (R7).
+    /// On a follower: serve a client's read (R7).
     Read(RequestId),
-    /// All writes in a range that is to move are committed (R10).
+    /// Report that all writes in a range to be moved are committed (R10).
     Settled,
-    /// On core 0: the control record with this number takes effect (R13).
+    /// On the coordinator: apply the control record with this sequence number (R13).
     TakeEffect(u64),
-    /// The core needs a turn: to apply a large revision, or for work that waited for one (R16).
+    /// Request a turn, to apply a large revision or resume work that waited for one (R16).
     Turn,
-    /// On core 0: the epoch can begin, or the shards can be frozen for a checkpoint. [`Engine::flush`] does both, if
-    /// nothing else is in the way.
+    /// On the coordinator: the epoch can start, or the shards can be frozen for a checkpoint.
+    /// [`Engine::flush`] does both unless something else blocks them.
     Proceed,
 }
 
-/// See the module's documentation. In ascending order of revisions; what came first for a revision happens first.
+/// Pending actions, ordered by revision and then by arrival.
 #[derive(Default)]
 pub(super) struct Waiting {
     list: VecDeque<(Revision, Then)>,
-    /// How many of these are [`Then::Answer`].
+    /// The number of [`Then::Answer`] entries.
     answers: usize,
 }
 
 impl Waiting {
-    /// Nearly all revisions are higher than those before, or as low as the watermark. So the list moves few entries.
+    /// Nearly all revisions belong at the back or near the front, so an insertion moves few
+    /// entries.
     pub(super) fn push(&mut self, at: Revision, then: Then) {
         self.answers += usize::from(matches!(then, Then::Answer(..)));
         match self.list.back() {
@@ -54,25 +55,24 @@ impl Waiting {
         }
     }
 
-    /// Removes and returns what is next, if `watermark` has reached it.
+    /// Pops the next action if `watermark` has reached it.
     fn next(&mut self, watermark: Revision) -> Option<Then> {
         let (_, then) = self.list.pop_front_if(|(at, _)| *at <= watermark)?;
         self.answers -= usize::from(matches!(then, Then::Answer(..)));
         Some(then)
     }
 
-    /// Number of answers that wait.
     pub(super) fn answers(&self) -> usize {
         self.answers
     }
 
-    /// The highest revision for which an answer waits.
+    /// The highest revision that a reply is waiting for.
     pub(super) fn newest_answer(&self) -> Option<Revision> {
         let is_answer = |(_, then): &&(Revision, Then)| matches!(then, Then::Answer(..));
         self.list.iter().rev().find(is_answer).map(|(at, _)| *at)
     }
 
-    /// The requests that wait because another member leads.
+    /// The follower requests in the queue.
     pub(super) fn as_follower(&self) -> impl Iterator<Item = RequestId> {
         self.list.iter().filter_map(|(_, then)| match then {
             Then::Forwarded(id, _) | Then::Read(id) => Some(*id),
@@ -80,7 +80,8 @@ impl Waiting {
         })
     }
 
-    /// This member leads now: removes the requests that waited because another one did. Returns those with an answer.
+    /// Removes the follower requests on becoming leader, and returns those that already have a
+    /// reply.
     pub(super) fn take_over(&mut self) -> Vec<(RequestId, Result<Answer, Error>)> {
         let mut answered = Vec::new();
         for (at, then) in std::mem::take(&mut self.list) {
@@ -93,13 +94,13 @@ impl Waiting {
         answered
     }
 
-    /// The epoch has ended: forgets everything that belongs to it.
+    /// Drops the actions that belong to the epoch that has ended.
     pub(super) fn leave(&mut self) {
         self.list.retain(|(_, then)| matches!(then, Then::Forwarded(..) | Then::Read(_)));
         self.answers = 0;
     }
 
-    /// Asserts what holds between two turns.
+    /// Asserts the invariants that hold between turns.
     #[cfg(any(test, feature = "sim"))]
     pub(super) fn check(&self) {
         assert!(self.list.iter().is_sorted_by_key(|(at, _)| *at));
@@ -107,7 +108,7 @@ impl Waiting {
 }
 
 impl Engine {
-    /// Continues everything that waited for a revision up to `watermark`.
+    /// Runs all actions that were waiting for a revision up to `watermark`.
     pub(super) fn release(&mut self, watermark: Revision, fx: &mut Effects) {
         if self.is_between_epochs() {
             return;
@@ -137,7 +138,7 @@ impl Engine {
         }
     }
 
-    /// Publishes the lowest revision that this core waits for, then loads the watermark again.
+    /// Publishes the lowest revision that this core is waiting for, then reloads the watermark.
     /// Returns whether [`Engine::release`] would have nothing to do.
     pub(super) fn update_awaited(&mut self) -> bool {
         let core = &mut self.core;
@@ -150,16 +151,16 @@ impl Engine {
         let watermark = core.order.watermark();
         if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark())
         {
-            // The hub gets only the watermark of the beginning of a turn, so it needs another turn.
+            // The hub only sees the watermark from the start of a turn, so it needs another turn.
             core.want_turn();
         }
         core.want_turn_if(frontier.is_some_and(|revision| revision <= watermark));
         here.is_none_or(|revision| revision > watermark) || self.is_between_epochs()
     }
 
-    /// Whether this core is leaving an epoch, or one has begun or ended and it does not know that yet. Then nothing is
-    /// released, until a message tells it how to go on. Must be called after the watermark was loaded: an answer leaves
-    /// only if the epoch in which it was made has not ended (R1).
+    /// Whether this core is leaving an epoch, or has not yet learned that one started or ended.
+    /// Nothing is released until a message resolves that. Must be called after loading the
+    /// watermark, because a reply may only be sent while its epoch lasts (R1).
     fn is_between_epochs(&self) -> bool {
         self.core.leaves() || self.core.order.epoch() != self.core.epoch()
     }
@@ -170,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_goes_on_in_the_order_of_revisions_and_then_of_arrival() {
+    fn actions_run_in_revision_order_then_arrival_order() {
         let mut waiting = Waiting::default();
         for (at, number) in [(5, 1), (3, 2), (5, 3), (4, 4), (3, 5)] {
             waiting.push(Revision(at), Then::TakeEffect(number));

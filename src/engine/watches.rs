@@ -1,5 +1,5 @@
-//! Connects the watch hub of this core with the shards. The hub has the watch streams of the core's
-//! clients. It requests events, and the shards send them.
+//! Connects this core's watch hub to the shards. The hub owns the watch streams of the core's
+//! clients and requests their events from the shards.
 
 use cored_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
@@ -13,12 +13,12 @@ use crate::engine::turn::Effects;
 use crate::keys::{CoreId, KeyRange, Revision};
 use crate::watch::{Action, Counts, Hub, Matched, Now, StreamId, WatchInput, WatcherId};
 
-/// Messages between shards and watch hubs. They are valid in every epoch.
+/// Messages between shards and watch hubs. Valid in every epoch.
 #[derive(Debug)]
 pub enum Message {
     /// Events for the receiver's watchers.
     Events(Vec<Matched>),
-    /// Removes a watcher from all shards of the receiving core.
+    /// Removes a watcher from all of the receiver's shards.
     Unregister { watcher: WatcherId },
 }
 
@@ -32,17 +32,16 @@ pub(super) fn receive(engine: &mut Engine, message: Message) {
     }
 }
 
-/// Why a watcher is canceled if its history cannot be read: etcd's text for the alarm `CORRUPT`.
+/// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
 const CORRUPT: &str = "etcdserver: corrupt cluster";
 
-/// Why a watcher is canceled if its client may no longer read the keys: etcd's text when it refuses
-/// a new watcher.
+/// The cancel reason if a client loses read permission: etcd's text for rejecting a new watcher.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// The watch streams of this core's clients.
 pub(super) struct Watches {
     hub: Hub,
-    /// Inputs of watch streams that arrived before this core could serve clients.
+    /// Stream inputs that arrived before this core could serve clients.
     early: Vec<(StreamId, WatchInput)>,
 }
 
@@ -55,7 +54,7 @@ impl Watches {
         Watches { hub, early: Vec::new() }
     }
 
-    /// Passes events of shards to the hub.
+    /// Passes events from the shards to the hub.
     fn matched(&mut self, core: &Core, events: Vec<Matched>) {
         let large = events.iter().filter(|matched| matched.event.is_placeholder());
         let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
@@ -73,12 +72,11 @@ impl Watches {
         self.hub.counts()
     }
 
-    /// How many events were sent to watchers.
     pub(super) fn sent_events(&self) -> u64 {
         self.hub.sent_events()
     }
 
-    /// An event of a client's watch stream.
+    /// Handles an input from a client's watch stream.
     pub(super) fn input(
         &mut self,
         core: &mut Core,
@@ -95,7 +93,7 @@ impl Watches {
             return self.early.push((stream, input));
         }
         let now = hub_now(core, core.order.watermark());
-        // A negative revision is refused before anybody is identified.
+        // A negative revision is rejected before the client is authenticated.
         let creates = matches!(
             &input,
             WatchInput::Request(pb::WatchRequest {
@@ -105,15 +103,15 @@ impl Watches {
         let mut actions = Vec::new();
         self.hub.input(stream, input, now, &mut actions);
         self.carry_out(core, reads, actions, fx);
-        // The permission was checked with users and roles that may have changed since.
+        // Users and roles may have changed since the permission check.
         let auth = &core.control.auth;
         if creates && auth.is_enabled() && self.hub.identified_at(stream) != Some(auth.revision()) {
             self.check_permissions(core, reads, fx);
         }
     }
 
-    /// Cancels the watchers of clients that may no longer read their keys. Called when users or
-    /// roles have lost permissions.
+    /// Cancels the watchers whose clients may no longer read their keys. Called when permissions
+    /// are revoked.
     pub(super) fn check_permissions(
         &mut self,
         core: &mut Core,
@@ -127,8 +125,7 @@ impl Watches {
         self.carry_out(core, reads, actions, fx);
     }
 
-    /// Opens this core for clients, and processes the watch streams that
-    /// waited for that. Only the first call has an effect.
+    /// Starts serving clients and processes the deferred stream inputs. Idempotent.
     pub(super) fn open(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
         if core.is_open() {
             return;
@@ -139,7 +136,7 @@ impl Watches {
         }
     }
 
-    /// Sends the events up to the watermark of the beginning of this turn. All of them were in this
+    /// Sends the events up to the watermark from the start of this turn, all of which were in this
     /// core's queue by then (R11).
     pub(super) fn advance(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
         if !core.is_open() {
@@ -206,7 +203,7 @@ impl Watches {
         self.hub.drop_above(at);
     }
 
-    /// Sends the events of installed writes to the cores whose clients watch the keys.
+    /// Sends the events of applied writes to the cores whose clients watch the keys.
     pub(super) fn send_events(&mut self, core: &mut Core, fx: &mut Effects) {
         let mut per_core: Vec<Vec<Matched>> = Vec::new();
         for (to, matched) in core.outgoing.events.drain(..) {

@@ -1,32 +1,32 @@
-//! On every core: the requests and answers that wait for a confirmation.
+//! The per-core side of leadership confirmation: tracks requests and holds back their replies.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::engine::forwarding::needs_no_leader;
 use crate::request::{Answer, Error, Reply, Request, RequestId};
 
-/// Requests of a core's clients that wait for an answer or a confirmation.
+/// A core's client requests that are waiting for a reply or a confirmation.
 #[derive(Default)]
 pub struct Confirming {
-    /// How many requests have arrived. A request is numbered by this count.
+    /// The number of requests so far, which is also the latest one's sequence number.
     arrived: u64,
-    /// A confirmation was requested for the requests up to `asked`, and received for those up to
+    /// Confirmation was requested for requests up to `asked` and received for those up to
     /// `confirmed`.
     asked: u64,
     confirmed: u64,
-    /// Whether a request needs a confirmation that was not requested yet.
+    /// Whether some request needs a confirmation that has not been requested yet.
     wants: bool,
-    /// The numbers of requests without an answer. 0 if the answer needs no confirmation.
+    /// The sequence numbers of requests without a reply; 0 if no confirmation is needed.
     open: HashMap<RequestId, u64>,
-    /// Answers that wait for a confirmation, by the number of their request.
+    /// Replies waiting for confirmation, by sequence number.
     held: BTreeMap<u64, (RequestId, Result<Answer, Error>)>,
 }
 
 impl Confirming {
-    /// A request has arrived.
     pub fn add(&mut self, id: RequestId, request: &Request) {
         if matches!(request, Request::Checkpoint | Request::Hash | Request::HashKv { .. }) {
-            // It can take minutes and needs no leader, so a transfer of the leadership must not wait for it.
+            // These can take minutes and need no leader, so a leadership transfer must not wait for
+            // them.
             return;
         }
         if needs_no_leader(request) {
@@ -35,27 +35,26 @@ impl Confirming {
         }
         self.arrived += 1;
         self.open.insert(id, self.arrived);
-        // A committed write is also a confirmation, so puts and grants need one only if they are
-        // refused.
+        // A committed write proves leadership, so puts and grants need confirmation only if they
+        // are rejected.
         self.wants |= !matches!(request, Request::Put(_) | Request::LeaseGrant { .. });
     }
 
-    /// How many requests have arrived.
     pub fn arrived(&self) -> u64 {
         self.arrived
     }
 
-    /// Whether a request that was added has no answer yet.
+    /// Whether the request was added and has no reply yet.
     pub fn is_open(&self, id: RequestId) -> bool {
         self.open.contains_key(&id)
     }
 
-    /// Whether all requests are answered, except those that take long.
+    /// Whether all tracked requests have been replied to. Long-running ones are not tracked.
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.held.is_empty()
     }
 
-    /// Returns the answer if it can be sent now. Otherwise keeps it until it is confirmed.
+    /// Returns the reply if it can be sent now; otherwise holds it until it is confirmed.
     pub fn pass(
         &mut self,
         id: RequestId,
@@ -71,8 +70,8 @@ impl Confirming {
         None
     }
 
-    /// The requests, by their highest number, for which a confirmation must be requested now;
-    /// `None` if there are none, or if this member does not lead.
+    /// Returns the sequence number up to which a confirmation must be requested now, or `None` if
+    /// none is needed or this member is not the leader.
     pub fn ask(&mut self, leads: bool) -> Option<u64> {
         if !std::mem::take(&mut self.wants) || !leads {
             return None;
@@ -81,13 +80,12 @@ impl Confirming {
         Some(self.asked)
     }
 
-    /// The requests up to number `upto` are confirmed.
     pub fn confirmed(&mut self, upto: u64) {
         // An older confirmation can arrive after `Answers::confirm_all`.
         self.confirmed = self.confirmed.max(upto);
     }
 
-    /// Returns the next answer to a request up to number `upto`.
+    /// Removes the next held reply with a sequence number up to `upto`.
     pub fn next_confirmed(&mut self, upto: u64) -> Option<(RequestId, Result<Answer, Error>)> {
         let entry = self.held.first_entry().filter(|entry| *entry.key() <= upto)?;
         Some(entry.remove())
@@ -115,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_of_the_leadership_does_not_wait_for_a_checkpoint() {
+    fn a_leadership_transfer_does_not_wait_for_a_checkpoint() {
         let mut confirming = Confirming::default();
         let id = RequestId::of_member(1);
         confirming.add(id, &Request::Checkpoint);
@@ -124,6 +122,6 @@ mod tests {
         assert!(confirming.pass(id, answer).is_some());
         let range = RangeRequest { serializable: true, ..RangeRequest::default() };
         confirming.add(id, &Request::Range(range));
-        assert!(!confirming.is_idle(), "it would fail");
+        assert!(!confirming.is_idle(), "a transfer would fail this read");
     }
 }

@@ -1,14 +1,14 @@
-//! Answers that wait until this member is known to lead (R7).
+//! Leadership confirmation for linearizable reads (R7), like Raft's ReadIndex.
 //!
-//! Another member can become the leader without this one knowing it at once. An answer for which
-//! nothing was logged could then be out of date. So it waits until a quorum has confirmed that this
-//! member leads. This member asks the quorum after the request has arrived, once for all requests
-//! that wait. A single member needs no confirmation.
+//! A deposed leader may not know yet that it was replaced, so a reply that logged nothing could be
+//! stale. Such a reply is held until a quorum confirms this member's leadership. The confirmation
+//! is requested after the request arrives, and one round covers all pending requests. A
+//! single-member cluster needs no confirmation.
 //!
 //! ```text
-//! each core   Confirm ─▶ core 0       for its requests up to a number
-//! core 0      asks the other members, in one round for all cores; one round runs at a time
-//! core 0      Confirmed ─▶ each core  sends the answers to these requests
+//! each core   Confirm ─▶ core 0       for its requests up to a sequence number
+//! core 0      queries the other members, in one round for all cores; one round at a time
+//! core 0      Confirmed ─▶ each core  releases the replies to these requests
 //! ```
 
 pub mod confirming;
@@ -17,19 +17,16 @@ pub mod rounds;
 use crate::engine::{Effects, Engine};
 use crate::keys::CoreId;
 
-/// The question and its answer. Both belong to an epoch.
+/// Both messages are valid only within their epoch.
 #[derive(Debug)]
 pub enum Message {
-    /// Asks the core of lane 0 to confirm that this member leads.
+    /// Asks the coordinator to confirm this member's leadership.
     Confirm {
-        /// For the requests of the sending core up to this one, counted in order of arrival.
+        /// Covers the sender's requests up to this sequence number.
         upto: u64,
     },
-    /// The answer to [`Message::Confirm`]: this member led when these requests arrived.
-    Confirmed {
-        /// As in [`Message::Confirm`].
-        upto: u64,
-    },
+    /// The reply to [`Message::Confirm`]: this member was the leader when those requests arrived.
+    Confirmed { upto: u64 },
 }
 
 pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Effects) {

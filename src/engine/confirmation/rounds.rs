@@ -1,27 +1,27 @@
-//! On the core of lane 0: asks the other members for the confirmations that all cores wait for.
+//! The coordinator's side of leadership confirmation: batches the requests of all cores into quorum
+//! rounds.
 
 use super::Message;
 use crate::engine::{Core, Effects};
 use crate::keys::CoreId;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct ConfirmationRounds {
     number: u64,
-    /// The cores that wait for the current round, and for the next one. Each needs a confirmation
-    /// for its requests up to a number.
+    /// The cores waiting for the current round and for the next, each with the sequence number that
+    /// it needs confirmed.
     running: Vec<(CoreId, u64)>,
     waiting: Vec<(CoreId, u64)>,
 }
 
 impl ConfirmationRounds {
-    /// A core needs a confirmation for its requests up to number `upto`.
+    /// Queues a core's requests up to `upto` for the next round.
     pub fn ask(&mut self, core: &mut Core, from: CoreId, upto: u64) {
         self.waiting.push((from, upto));
         core.want_turn();
     }
 
-    /// Begins the next round, if a core waits for one and none is running.
+    /// Starts the next round if one is needed and none is in flight.
     pub fn begin(&mut self, core: &mut Core) {
         if self.running.is_empty() && !self.waiting.is_empty() {
             self.running = std::mem::take(&mut self.waiting);
@@ -30,7 +30,7 @@ impl ConfirmationRounds {
         }
     }
 
-    /// A quorum has confirmed the rounds up to `number`.
+    /// Handles a quorum's confirmation of the rounds up to `number`.
     pub fn ended(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
         if number >= self.number {
             for (to, upto) in std::mem::take(&mut self.running) {

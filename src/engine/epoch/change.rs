@@ -1,4 +1,4 @@
-//! On the core of lane 0: directs how an epoch begins and ends on this member.
+//! The coordinator's side of starting and ending an epoch.
 
 use std::sync::Arc;
 
@@ -13,19 +13,19 @@ use crate::order::{EpochRecord, Epochs};
 use crate::redo::Record;
 use crate::replay::Merge;
 
-/// If the leader of lane 0 cannot log the epoch record within this time, it transfers lane 0 to
-/// another voter.
+/// If lane 0's leader cannot log the epoch record within this time, it transfers lane 0 to another
+/// voter.
 const SERVES_WITHIN_MS: u64 = 5000;
 
-/// On the coordinator: an epoch that begins.
+/// The state of an epoch that is starting.
 #[derive(Default)]
 pub struct EpochStart {
     /// The term in which this member leads lane 0, and since when.
     term: u64,
     since_ms: u64,
-    /// Whether all cores were told to take their lanes.
+    /// Whether all cores have been told to take their lanes.
     takes: bool,
-    /// Per lane the index of the first entry of the term, once it is committed.
+    /// For each lane, the index of the term's first entry, once committed.
     opened: Vec<Option<u64>>,
     record: Option<EpochRecord>,
     /// Whether the epoch record is committed.
@@ -33,8 +33,8 @@ pub struct EpochStart {
 }
 
 impl EpochStart {
-    /// Does the next step, if this member leads lane 0. A member without others elects itself
-    /// first. `merge` has the entries that this core has received.
+    /// Runs the next step if this member leads lane 0. A single member elects itself first. `merge`
+    /// holds the entries that this core has received.
     pub fn proceed(&mut self, core: &mut Core, merge: &Merge, fx: &mut Effects) {
         if !core.follows() {
             return;
@@ -48,13 +48,14 @@ impl EpochStart {
             return;
         }
         if is_stopping && !core.members.is_alone {
-            // Another member that stops has transferred lane 0 to this one, which stops, too.
-            return core.give_up_lead(None, "it stops", fx);
+            // A stopping member transferred lane 0 to this one, which is also stopping.
+            return core.give_up_lead(None, "it is stopping", fx);
         }
         let term = group.term();
         if self.term != term {
             let mut opened = vec![None; usize::from(core.lane_count)];
-            // It may have been committed while the last epoch was still ending on another core.
+            // The barrier may have been committed while another core was still leaving the last
+            // epoch.
             let first = core.lanes[0].opened;
             opened[0] = Some(first.index).filter(|_| first.term == term);
             *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
@@ -72,7 +73,7 @@ impl EpochStart {
                 return core.give_up_lead(Some(member), reason, fx);
             }
         }
-        // Before this entry is committed, the newest configuration may be unknown here (R4).
+        // Until this entry is committed, the latest membership may be unknown here (R4).
         if self.opened[0].is_some() && !self.takes {
             self.takes = true;
             core.send_to_all(|| Message::Take { term }, fx);
@@ -80,15 +81,15 @@ impl EpochStart {
         self.log_record(core, merge);
     }
 
-    /// A lane that this member leads has committed entry `index`, the first one of `term`.
+    /// Records that a lane has committed its barrier for `term` at `index`.
     pub fn opened(&mut self, lane: LaneId, term: u64, index: u64) {
         if self.term == term {
             self.opened[usize::from(lane.0)] = Some(index);
         }
     }
 
-    /// Computes P and logs the epoch record, as soon as all lanes have committed the first entry of
-    /// the term and this core has received all entries up to there.
+    /// Computes P and logs the epoch record, once all lanes have committed their barriers and this
+    /// core has received all entries up to them.
     fn log_record(&mut self, core: &mut Core, merge: &Merge) {
         let opened = &self.opened;
         let Some(opened) = opened.iter().copied().collect::<Option<Vec<u64>>>() else { return };
@@ -98,8 +99,8 @@ impl EpochStart {
         }
         let (epoch, cut) = (self.term, merge.cut());
         let barriers: Vec<_> = opened.into_iter().map(|index| (index, epoch)).collect();
-        // Before the first client is answered, the members know the marks of the quorum that answers. The epoch record must
-        // be the first one of its entry, and so must the list.
+        // Commit the quorum's directory IDs before serving the first client. The membership record
+        // and the epoch record must each be first in their entry.
         let mut list = (*core.members.configuration).clone();
         if add_marks(core, &mut list) {
             list.version += 1;
@@ -111,8 +112,8 @@ impl EpochStart {
         self.record = Some(EpochRecord { epoch, cut, barriers });
     }
 
-    /// The epoch record is committed in entry `index` of lane 0: tells all cores to install
-    /// everything up to P.
+    /// Tells all cores to apply everything up to P, once the epoch record is committed at `index`
+    /// in lane 0.
     pub fn committed(&mut self, core: &mut Core, index: u64, fx: &mut Effects) {
         let Some(EpochRecord { cut: at, barriers, .. }) = &self.record else { return };
         self.is_recorded = true;
@@ -124,13 +125,12 @@ impl EpochStart {
         core.send_to_all(|| Message::Frontier { by: None, frontier: frontier.clone() }, fx);
     }
 
-    /// P, if the epoch record is committed: the member serves when everything up to P is installed.
+    /// P, once the epoch record is committed. The member serves when everything up to P is applied.
     fn awaits(&self) -> Option<Revision> {
         self.record.as_ref().filter(|_| self.is_recorded).map(|record| record.cut)
     }
 
-    /// Begins the epoch, if all cores have installed everything up to P. `epochs` are the recorded
-    /// ones.
+    /// Starts the epoch if all cores have applied everything up to P.
     pub fn release(
         &mut self,
         core: &mut Core,
@@ -149,7 +149,7 @@ impl EpochStart {
         *self = EpochStart::default();
     }
 
-    /// The member has lost a lane: forgets the epoch, unless it is newer than `ended`.
+    /// Abandons the starting epoch after a lane is lost, unless it is newer than `ended`.
     pub fn give_up(&mut self, ended: u64) {
         if self.term <= ended {
             *self = EpochStart::default();
@@ -157,20 +157,21 @@ impl EpochStart {
     }
 }
 
-/// On the coordinator: an epoch that ends.
+/// The state of an epoch that is ending.
 #[derive(Default)]
 pub struct EpochEnd {
-    /// How many cores have left the epoch; after that, how many have removed everything above W.
+    /// Counts the cores that have left the epoch, and then those that have removed everything above
+    /// W.
     cores: u16,
     at: Revision,
     cuts: Vec<Cut>,
-    /// When the epoch ended, all control records up to this entry of lane 0 had taken effect.
+    /// The index in lane 0 up to which all control records had taken effect when the epoch ended.
     pub effective: u64,
 }
 
 impl EpochEnd {
-    /// A core has left the epoch. When all have, W does not move any more, and the cores remove
-    /// everything above it.
+    /// Counts a core that has left the epoch. Once all have, W is fixed and they remove everything
+    /// above it.
     pub fn core_left(&mut self, core: &mut Core, epoch: u64, fx: &mut Effects) {
         self.cores += 1;
         if self.cores < core.core_count {
@@ -185,7 +186,7 @@ impl EpochEnd {
         core.send_to_all(|| Message::DropAbove { at }, fx);
     }
 
-    /// A core has removed everything above W. When all have, they begin to follow.
+    /// Counts a core that has removed everything above W. Once all have, they start following.
     pub fn core_dropped(&mut self, core: &mut Core, settled: Vec<(LaneId, Cut)>, fx: &mut Effects) {
         for (lane, cut) in settled {
             self.cuts[usize::from(lane.0)] = cut;

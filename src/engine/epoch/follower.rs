@@ -1,6 +1,5 @@
-//! Follows a leader: installs the committed records of all lanes in the order of their revisions,
-//! as far as the leader's frontier allows (R8). A member also does this before it begins an epoch
-//! itself.
+//! Applies the committed records of all lanes in revision order, as far as the leader's frontier
+//! allows (R8). A new leader also does this before starting its epoch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,46 +13,46 @@ use crate::order::{Epochs, OutOfOrder};
 use crate::redo::{Record, part_in};
 use crate::replay::{CommittedEntries, Item, Merge, Proven, epochs_in};
 
-/// Bytes of records that one turn installs, about. This takes some milliseconds.
-const INSTALL_BYTES: usize = if cfg!(any(test, feature = "sim")) { 64 } else { 1 << 20 };
+/// Approximate size of the records applied per turn, which takes a few milliseconds.
+const APPLY_BYTES: usize = if cfg!(any(test, feature = "sim")) { 64 } else { 1 << 20 };
 
-/// A member that has waited so long for entries of its leader should not be elected.
-const LAGS_MS: u64 = 1000;
+/// A member that has been waiting this long for the leader's entries should not be elected.
+const LAG_THRESHOLD_MS: u64 = 1000;
 
-/// The state of a core that follows, and the recorded epochs.
+/// A core's follower state, and the recorded epochs.
 pub struct Follower {
-    /// Committed records that are not installed yet. Also the recorded epochs.
+    /// Committed records that are not applied yet, and the recorded epochs.
     merge: Merge,
-    /// The oldest frontier that this core has not reached, and the newest one. With only the newest
-    /// one, a busy leader could always be ahead, and nothing would be installed.
+    /// The oldest frontier that this core has not reached, and the latest one. If only the latest
+    /// were kept, a busy leader could stay ahead forever and nothing would be applied.
     frontiers: VecDeque<Frontier>,
-    /// When this core has begun to wait for the entries up to the oldest one.
+    /// When this core started waiting for the oldest frontier's entries.
     waits_since_ms: Option<u64>,
-    /// Records up to this revision may be installed.
+    /// Records up to this revision may be applied.
     upto: Revision,
-    /// Records up to this revision were installed when this turn began.
+    /// Records up to this revision were applied when this turn started.
     installed: Revision,
-    /// This member serves clients when its W has reached this revision. It is that of the first frontier that has
-    /// everything that this member may have shown before its start.
+    /// The W at which this member starts serving clients: the revision of the first frontier that
+    /// covers everything it may have exposed before the restart.
     opens_at: Option<Revision>,
     /// What the logs prove to be committed.
     proven: Proven,
-    /// The revision up to which they prove that. Known when this core has received these entries.
+    /// The revision up to which they prove it. Known once this core has received those entries.
     proven_at: Option<Revision>,
     /// Control records that take effect when W reaches their stamps.
     controls: VecDeque<Record>,
-    /// Committed entries that have arrived between two epochs.
+    /// Committed entries that arrived between epochs.
     early: Vec<(LaneId, CommittedEntries)>,
-    /// Reads of shards that have arrived between two epochs.
+    /// Shard reads that arrived between epochs.
     reads: Vec<(CoreId, PartRead)>,
-    /// Cores that wait for the cuts of this core's lanes. Between two epochs these are unknown.
+    /// Cores waiting for this core's cuts, which are unknown between epochs.
     marks: Vec<CoreId>,
     /// When this core last received or applied a part of a large revision.
     last_part_ms: u64,
 }
 
 impl Follower {
-    /// Begins with what a start has recovered.
+    /// Starts from the recovered state.
     pub fn new(merge: Merge, proven: Proven) -> Follower {
         Follower {
             merge,
@@ -72,33 +71,32 @@ impl Follower {
         }
     }
 
-    /// The records that wait.
     pub fn merge(&self) -> &Merge {
         &self.merge
     }
 
-    /// When a large revision last made progress on this core; 0 if never. Requests that wait behind it do not time out.
+    /// When a large revision last made progress on this core, or 0 if never. Requests waiting
+    /// behind it do not time out.
     pub fn last_part_ms(&self) -> u64 {
         self.last_part_ms
     }
 
-    /// All recorded epochs.
     pub fn epochs(&self) -> &Epochs {
         self.merge.epochs()
     }
 
-    /// No record that this core has installed or skipped is above this revision.
+    /// An upper bound on the revisions that this core has applied or skipped.
     pub fn reached(&self) -> Revision {
         self.upto.max(self.merge.at())
     }
 
-    /// Notes how far records are installed when a turn begins. Their events are in the queues of
-    /// all cores that watch them, so W may reach this revision (R11).
+    /// Records the applied revision at the start of a turn. Events up to it are already queued on
+    /// all watching cores, so W may advance to it (R11).
     pub fn begin_turn(&mut self) {
         self.installed = self.merge.at();
     }
 
-    /// Receives entries that a lane of this member has committed.
+    /// Receives committed entries from one of this member's lanes.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -108,8 +106,8 @@ impl Follower {
     ) {
         let is_after_gap = piece.first().is_some_and(|it| it.index > self.merge.newest(lane) + 1);
         match core.role() {
-            // The other core has sent them before it began to serve the last epoch, later than this one. It sends all
-            // entries again when it follows.
+            // The sender started serving the last epoch later than this core, and sent these before
+            // it did. It resends all entries when it starts following.
             EpochRole::Following if is_after_gap => {}
             EpochRole::Following => {
                 if lane == LaneId(0) {
@@ -124,17 +122,17 @@ impl Follower {
                 self.merge.push(lane, piece);
                 core.want_turn();
             }
-            // This core installed them before the epoch began.
+            // This core applied them before the epoch started.
             EpochRole::Leading(_) => {}
             EpochRole::Leaving(_) => self.early.push((lane, piece)),
         }
     }
 
-    /// Receives a frontier from a leader, or from this member itself, if it is about to begin an
-    /// epoch.
+    /// Receives a frontier from the leader, or from this member if it is about to start an epoch.
     pub fn receive_frontier(&mut self, core: &mut Core, next: Frontier) {
-        // A late one of an earlier leader must not replace the newest one, which may not be sent again. Before the last
-        // start, clients may have seen more than the earlier leader knows.
+        // A delayed frontier from an earlier leader must not replace the latest one, which may not
+        // be resent. Also, before the last restart, clients may have seen more than that leader
+        // knows.
         let newest = self.frontiers.back().map_or(self.proven.epoch, |newest| newest.epoch);
         if next.epoch < newest {
             return;
@@ -151,19 +149,21 @@ impl Follower {
         core.want_turn();
     }
 
-    /// Installs the next records that the frontiers allow. Returns whether it did; then control
-    /// records may take effect.
+    /// Applies the next records that the frontiers allow. If it returns true, control records may
+    /// be ready to take effect.
     pub fn install_committed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         if !core.follows() || core.lanes.iter().any(LaneState::is_waiting_for_keys) {
             return false;
         }
         if self.proven_at.is_none() && self.has_received(&self.proven.commits) {
-            // Every later epoch begins at this revision or above it, so none of these records can become void (R12).
+            // Every later epoch starts at or above this revision, so none of these records can
+            // become void (R12).
             self.upto = self.upto.max(self.merge.proven());
             self.proven_at = Some(self.upto);
         }
         while let Some(frontier @ Frontier { at, commits, .. }) = self.frontiers.front() {
-            // Before this member serves clients, it also needs the control records at its own revision.
+            // Before serving clients, the member also needs the control records at its current
+            // revision.
             let needs_entries = *at > self.merge.at() || self.opens_at.is_none();
             if needs_entries && !self.has_received(commits) {
                 break;
@@ -179,7 +179,7 @@ impl Follower {
             self.waits_since_ms.get_or_insert(core.now_ms());
         }
         let (before, upto) = (self.merge.at(), self.upto.max(self.merge.at()));
-        let done = self.install_upto(core, upto, INSTALL_BYTES);
+        let done = self.apply_upto(core, upto, APPLY_BYTES);
         match self.merge.missing() {
             Some(Revision(revision)) => {
                 fx.contradiction = Some(Contradiction::Missing { revision })
@@ -189,34 +189,35 @@ impl Follower {
         true
     }
 
-    /// Whether a frontier has everything that clients may have seen here before the last start. Even a new one can
-    /// have less: it names only entries that are on the leader's own disk, and this member applies control records as soon as
-    /// they are committed. A later epoch has all that was committed in earlier ones.
+    /// Whether a frontier covers everything that clients may have seen here before the last
+    /// restart. Even a fresh frontier may not: it includes only entries on the leader's own disk,
+    /// whereas this member applies control records as soon as they are committed. A later epoch
+    /// includes everything committed in earlier ones.
     fn has_all_shown(&self, Frontier { epoch, at, commits, .. }: &Frontier) -> bool {
         let logged = &self.proven;
         let has_logged = *at >= logged.revision && commits[0] >= logged.control_index;
         self.proven_at.is_some_and(|proven| proven <= *at) && (*epoch > logged.epoch || has_logged)
     }
 
-    /// Whether this member lacks entries that the leader has committed some time ago, in any lane.
+    /// Whether this member is missing entries, in any lane, that the leader committed a while ago.
     pub fn lags(&self, core: &Core) -> bool {
         let since_ms = self.waits_since_ms.filter(|_| core.follows());
-        since_ms.is_some_and(|since_ms| core.now_ms() >= since_ms + LAGS_MS)
+        since_ms.is_some_and(|since_ms| core.now_ms() >= since_ms + LAG_THRESHOLD_MS)
     }
 
-    /// Whether this core has received the entries of all lanes up to these.
+    /// Whether this core has received every lane's entries up to `commits`.
     fn has_received(&self, commits: &[u64]) -> bool {
         let mut lanes = (0..).map(LaneId).zip(commits);
         lanes.all(|(lane, index)| self.merge.newest(lane) >= *index)
     }
 
-    /// Installs everything up to `at`, in one step. All of it must have been received.
+    /// Applies everything up to `at` in one step. All of it must have been received.
     pub fn install_rest(&mut self, core: &mut Core, at: Revision) {
-        let done = self.install_upto(core, at, usize::MAX);
+        let done = self.apply_upto(core, at, usize::MAX);
         debug_assert!(done, "there is no limit");
     }
 
-    fn install_upto(&mut self, core: &mut Core, upto: Revision, bytes_max: usize) -> bool {
+    fn apply_upto(&mut self, core: &mut Core, upto: Revision, bytes_max: usize) -> bool {
         let Follower { merge, controls, last_part_ms, .. } = self;
         merge.step(upto, bytes_max, |item| match item {
             Item::Writes(at, ended, writes) => {
@@ -254,28 +255,27 @@ impl Follower {
         self.controls.pop_front_if(reached)
     }
 
-    /// Raises W to what all cores have installed, and returns it.
+    /// Advances W to what all cores have applied, and returns it.
     pub fn publish(&self, core: &Core) -> Revision {
         core.order.install(core.id, self.installed)
     }
 
-    /// Whether everything that the logs prove to be committed is installed when W is `watermark`.
+    /// Whether `watermark` covers everything that the logs prove to be committed.
     pub fn has_proven(&self, watermark: Revision) -> bool {
         self.proven_at.is_some_and(|at| at <= watermark)
     }
 
-    /// Whether clients cannot have seen more than [`Follower::has_proven`] before the last start.
+    /// Whether [`Follower::has_proven`] covers everything that clients could have seen before the
+    /// last restart.
     pub fn is_all_proven(&self) -> bool {
         self.proven.is_all
     }
 
-    /// Whether clients can be served when W is `watermark`.
     pub fn can_serve(&self, watermark: Revision) -> bool {
         self.opens_at.is_some_and(|at| at <= watermark)
     }
 
-    /// This member leads from now on, and everything up to `cut` is installed. `epochs` are all
-    /// recorded epochs.
+    /// Stops following because this member now leads. Everything up to `cut` must be applied.
     pub fn end(&mut self, core: &Core, cut: Revision, epochs: Epochs) {
         let cuts = vec![Cut::default(); usize::from(core.lane_count)];
         self.proven_at.get_or_insert(cut);
@@ -284,18 +284,18 @@ impl Follower {
         self.merge = Merge::new(cut, &cuts, epochs);
     }
 
-    /// Keeps a read of a shard until this core follows again.
+    /// Defers a shard read until this core is following again.
     pub fn read_later(&mut self, from: CoreId, part: PartRead) {
         self.reads.push((from, part));
     }
 
-    /// Reports the cuts of this core's lanes when this core follows again.
+    /// Defers reporting this core's cuts until it is following again.
     pub fn mark_later(&mut self, from: CoreId) {
         self.marks.push(from);
     }
 
-    /// Begins to follow: all cores have left the last epoch and removed everything above W, which
-    /// is `at`.
+    /// Starts following, once all cores have left the last epoch and removed everything above W
+    /// (`at`).
     pub fn begin(&mut self, core: &mut Core, at: Revision, cuts: &[Cut], fx: &mut Effects) {
         let epochs = self.merge.epochs().clone();
         self.merge = Merge::new(at, cuts, epochs);
@@ -314,13 +314,13 @@ impl Follower {
         }
     }
 
-    /// Returns the reads, and the requests for cuts, that waited until this core follows.
+    /// Takes the deferred reads and cut requests.
     pub fn take_waiting(&mut self) -> (Vec<(CoreId, PartRead)>, Vec<CoreId>) {
         (std::mem::take(&mut self.reads), std::mem::take(&mut self.marks))
     }
 }
 
-/// Sends entries that a lane of this core has committed to all cores, if the member follows.
+/// Broadcasts a lane's committed entries to all cores, if the member is following.
 pub fn send_committed(
     core: &mut Core,
     lane_index: usize,
@@ -341,7 +341,7 @@ fn send_piece(core: &mut Core, lane: LaneId, piece: &CommittedEntries, fx: &mut 
     core.send_to_all(|| Message::Committed { lane, piece: Arc::clone(piece) }, fx);
 }
 
-/// Tells core 0 when a lane that this member leads has committed the first entry of its term.
+/// Notifies the coordinator when a lane led by this member commits the first entry of its term.
 fn report_opened(
     core: &mut Core,
     lane_index: usize,

@@ -1,31 +1,31 @@
-//! On the coordinator of the leader: tells the followers how far they may install entries (R8).
+//! Tells followers how far they may apply entries (R8). Runs on the leader's coordinator.
 
 use crate::engine::{Core, Effects, Frontier, PeerMessage};
 use crate::keys::Revision;
 
-/// The last frontier that was sent.
+/// Tracks the last frontier sent.
 #[derive(Default)]
 pub struct FrontierSender {
     at: Revision,
-    /// Whether to repeat it, because messages can be lost.
+    /// Whether to resend it, because messages can be lost.
     must_repeat: bool,
 }
 
 impl FrontierSender {
-    /// The next revision that the followers must be told; `None` if there are none.
+    /// The next revision to announce, or `None` if there are no followers.
     pub fn awaits(&self, core: &Core) -> Option<Revision> {
         (core.leads() && !core.members.is_alone).then(|| self.at.next())
     }
 
-    /// Repeats the last frontier in this turn, because it may have been lost.
+    /// Resends the last frontier in this turn, in case it was lost.
     pub fn repeat(&mut self) {
         self.must_repeat = true;
     }
 
-    /// Sends a new frontier, if W has moved, or repeats the last one if that is due.
+    /// Sends a frontier if W has advanced or a resend is due.
     pub fn send(&mut self, core: &Core, fx: &mut Effects) {
         let Some(next) = self.awaits(core) else { return };
-        // Loaded before the commit indexes, so that these include everything up to W.
+        // Load W before the commit indexes, so that they cover everything up to W.
         let at = core.order.watermark();
         if at < next && !self.must_repeat {
             return;
@@ -38,8 +38,8 @@ impl FrontierSender {
     }
 }
 
-/// Publishes up to which entry all members have the lanes that this core leads. Each lane keeps
-/// entries of `bytes_max` for members that do not answer.
+/// Publishes, for each lane that this core leads, the index that all members have replicated. A
+/// lane retains at most `bytes_max` for unresponsive members.
 pub fn publish_replicated(core: &mut Core, bytes_max: u64) {
     for state in &mut core.lanes {
         state.update_replicated(bytes_max);

@@ -1,6 +1,6 @@
-//! How the leader of lane 0 takes another lane (R4). It first fetches the entries that other voters
-//! have and it lacks. It stands for election, in the term that it has won in lane 0, when a quorum
-//! has no more entries than it has.
+//! How lane 0's leader wins the other lanes (R4). It first fetches any entries that it is missing
+//! from the other voters. Once a quorum is not ahead of it, it campaigns in the term that it won in
+//! lane 0.
 
 use std::collections::BTreeSet;
 
@@ -8,34 +8,34 @@ use crate::engine::members::membership::Membership;
 use crate::engine::{Effects, PeerMessage};
 use crate::lane::{Committed, Cut, Group};
 
-/// The voters are asked again after this time: a third of the default election timeout.
+/// Retry interval for querying the voters: a third of the default election timeout.
 const ASK_AGAIN_MS: u64 = 300;
 
-/// About how many bytes of entries one answer has, if the other member has all those before them. The next question, after
-/// [`ASK_AGAIN_MS`], asks for the rest. Small in tests.
+/// Soft limit on the entries in one response, if the requester has all preceding ones. The next
+/// query, after [`ASK_AGAIN_MS`], fetches the rest. Small in tests.
 const ENTRIES_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 4 << 10 } else { 16 << 20 };
 
-/// Whether this member tries to win a lane, and has won it.
+/// This member's election state for one lane.
 #[derive(Default)]
 pub struct LaneElection {
-    /// Set while this member leads lane 0 and tries to win this lane.
+    /// Set while this member leads lane 0 and is trying to win this lane.
     taking: Option<Taking>,
-    /// The newest term in which this member won the lane.
+    /// The latest term in which this member won the lane.
     pub won: u64,
 }
 
-/// A lane that this member tries to win.
+/// An attempt to win a lane.
 struct Taking {
     term: u64,
     ask_at_ms: u64,
-    /// Voters that have no more entries than this member.
+    /// Voters whose logs are not ahead of this member's.
     not_ahead: BTreeSet<u64>,
-    /// Whether this member has stood for election since it asked the voters last.
+    /// Whether this member has campaigned since it last queried the voters.
     has_campaigned: bool,
 }
 
 impl LaneElection {
-    /// This member has won lane 0 in `term`. Begins to take this lane in the same term.
+    /// Starts taking this lane in `term`, in which this member has won lane 0.
     pub fn begin(&mut self, group: &mut Group, term: u64) {
         // A lane that was won in an earlier term must be won again.
         if group.is_leader() && group.term() < term {
@@ -45,7 +45,8 @@ impl LaneElection {
         self.taking = Some(Taking { term, ask_at_ms: 0, not_ahead, has_campaigned: false });
     }
 
-    /// Continues, if the lane is not won yet. Returns whether the next turn must begin at once.
+    /// Advances the election if the lane is not won yet. Returns whether another turn is needed
+    /// immediately.
     pub fn proceed(
         &mut self,
         group: &mut Group,
@@ -54,13 +55,13 @@ impl LaneElection {
         fx: &mut Effects,
     ) -> bool {
         let Some(take) = &mut self.taking else { return false };
-        // An entry of this term shows that this member has won the lane, because only the leader of
-        // a term writes entries in it. It may have lost the lane since.
+        // Only a term's leader writes entries in it, so such an entry proves that this member won
+        // the lane. It may have lost it since.
         let was_won = group.last().term == take.term;
         if was_won || group.term() > take.term {
             self.won = if was_won { take.term } else { self.won };
             self.taking = None;
-            // If the lane is lost already, the next turn must notice it.
+            // If the lane is already lost, the next turn must notice.
             return was_won && !group.is_leader();
         }
         let quorum = members.quorum();
@@ -77,12 +78,12 @@ impl LaneElection {
         take.not_ahead.clear();
         let (lane, term) = (group.lane(), take.term);
         let (commit, last) = (group.commit_index(), group.last());
-        let question = PeerMessage::AskEntries { lane, term, commit, last };
-        fx.peers.extend(members.others().map(|member| (member, question.clone())));
+        let query = PeerMessage::AskEntries { lane, term, commit, last };
+        fx.peers.extend(members.others().map(|member| (member, query.clone())));
         quorum == 1
     }
 
-    /// A voter has answered [`PeerMessage::AskEntries`]: appends its entries.
+    /// Appends the entries from a voter's response to [`PeerMessage::AskEntries`].
     pub fn receive_entries(
         &mut self,
         group: &mut Group,
@@ -105,8 +106,7 @@ impl LaneElection {
         }
     }
 
-    /// Steps down if this member leads the lane in a term up to `epoch`, and no longer tries to win
-    /// it.
+    /// Abandons the election and steps down, for terms up to `epoch`.
     pub fn give_up(&mut self, group: &mut Group, epoch: u64) {
         self.taking.take_if(|taking| taking.term <= epoch);
         if group.is_leader() && group.term() <= epoch {
@@ -115,14 +115,15 @@ impl LaneElection {
     }
 }
 
-/// The answer to [`PeerMessage::AskEntries`].
+/// Builds the response to [`PeerMessage::AskEntries`].
 pub fn entries_for(group: &Group, term: u64, commit: u64, theirs: Cut) -> PeerMessage {
     let (lane, last) = (group.lane(), group.last());
     if !last.is_ahead_of(theirs) {
         let (previous, entries) = (Cut::default(), Vec::new());
         return PeerMessage::SendEntries { lane, term, previous, entries, last };
     }
-    // The other member has all entries up to its last one, unless they contradict those here.
+    // Continue after the requester's last entry if it matches this log, and otherwise after its
+    // commit index.
     let (from, bytes_max) = match group.has(theirs) {
         true => (theirs.index, ENTRIES_BYTES_MAX),
         false => (commit, usize::MAX),

@@ -1,35 +1,35 @@
-//! Who leads, and what follows from that on this member (R4 to R8).
+//! Elections and epoch changes (R4 to R8).
 //!
-//! An epoch is the time in which one member leads all lanes. Its number is the term of lane 0. The messages between the
-//! cores of a member when an epoch begins and ends (R5, R6):
+//! An epoch is the period in which one member leads all lanes. Its number is lane 0's term. A
+//! member's cores exchange these messages when an epoch starts and ends (R5, R6):
 //!
 //! ```text
 //! message    sender     when
 //! Take       core 0     it leads lane 0 in term T, and an entry of T is committed there
 //! Opened     each core  a lane that it has taken in T has committed an entry of T, the barrier
 //!                       (when all lanes have, core 0 computes P and logs the epoch record)
-//! Frontier   core 0     the epoch record is committed: all cores install everything up to P
-//! Serve      core 0     all cores have done so: the epoch begins
+//! Frontier   core 0     the epoch record is committed: all cores apply everything up to P
+//! Serve      core 0     all cores have done so: the epoch starts
 //!
 //! Ended      any core   it has lost a lane
-//! Left       each core  it has answered its waiting requests with an error
-//! DropAbove  core 0     all cores have left the epoch, so W does not move any more
+//! Left       each core  it has failed its pending requests
+//! DropAbove  core 0     all cores have left the epoch, so W no longer moves
 //! Dropped    each core  it has removed everything above W
-//! Follow     core 0     all cores have done so: they begin to follow at W
+//! Follow     core 0     all cores have done so: they start following at W
 //! ```
 //!
-//! W does not move between the last `Left` and the first entry that the member installs as a follower. So all cores
-//! remove the same revisions.
+//! W does not move between the last `Left` and the first entry that the member applies as a
+//! follower, so all cores remove the same revisions.
 //!
 //! ```text
-//! change          on core 0: directs these steps     steps         on every core: carries them out
-//! lane_election   takes a lane (R4)                  replacement   stands for election early, if there is no leader
-//! follower        installs what the leader has       frontier      tells the followers how far they may (R8)
+//! change          on core 0: drives these steps      steps         on every core: executes them
+//! lane_election   takes a lane (R4)                  replacement   campaigns early if there is no leader
+//! follower        applies what the leader has        frontier      tells followers how far they may apply (R8)
 //!                 committed (R8)
 //! ```
 //!
-//! Whether this member still leads when it answers is in [`confirmation`](super::confirmation), and how it gives the
-//! leadership to another member in [`transfer`](super::transfer).
+//! See also [`confirmation`](super::confirmation), which checks leadership before a reply, and
+//! [`transfer`](super::transfer), which hands it to another member.
 
 pub mod change;
 pub mod follower;
@@ -46,51 +46,50 @@ use crate::lane::Cut;
 use crate::order::Epochs;
 use crate::replay::CommittedEntries;
 
-/// How epochs begin and end, and what the member installs between them.
+/// Messages for epoch changes and for applying entries as a follower.
 #[derive(Debug)]
 pub enum Message {
-    /// This member has won lane 0 in this term. The receiving core takes its lanes in the same term
+    /// This member has won lane 0 in `term`. The receiver campaigns for its lanes in the same term
     /// (R4).
     Take { term: u64 },
-    /// A lane that this member leads has committed the first entry of its term.
+    /// A lane led by this member has committed the first entry of its term.
     Opened {
         lane: LaneId,
         term: u64,
         /// The index of that entry.
         index: u64,
     },
-    /// The newest of these epochs begins, and the receiving core serves clients.
+    /// The latest of these epochs starts, and the receiver starts serving clients.
     Serve {
         /// All recorded epochs.
         epochs: Arc<Epochs>,
     },
     /// This member has lost a lane, which ends the epoch (R6).
     Ended { epoch: u64 },
-    /// The sending core has left the epoch: none of its work is in progress there.
+    /// The sender has left the epoch and has none of its work in progress.
     Left { epoch: u64 },
-    /// All cores have left the epoch. The receiving core removes everything above W.
+    /// All cores have left the epoch. The receiver removes everything above W.
     DropAbove {
         /// W.
         at: Revision,
     },
-    /// The answer to [`Message::DropAbove`].
+    /// The reply to [`Message::DropAbove`].
     Dropped {
-        /// Per lane the newest entry such that W covers everything up to it.
+        /// For each lane, the latest entry up to which W covers everything.
         cuts: Vec<(LaneId, Cut)>,
     },
-    /// All cores have removed what was above W. The receiving core becomes a follower and continues
-    /// from this state.
+    /// All cores have removed what was above W. The receiver starts following from this state.
     Follow {
         /// W.
         at: Revision,
-        /// Per lane the newest entry such that everything up to it is installed.
+        /// For each lane, the latest entry up to which everything is applied.
         cuts: Arc<[Cut]>,
     },
-    /// A lane of the sending core has committed these entries. Only sent while the member follows.
+    /// One of the sender's lanes has committed these entries. Sent only on followers.
     Committed { lane: LaneId, piece: CommittedEntries },
-    /// How far the receiving core may install committed records (R8).
+    /// How far the receiver may apply committed records (R8).
     Frontier {
-        /// The leader; `None` if this member itself is about to lead.
+        /// The leader, or `None` if this member is about to lead.
         by: Option<u64>,
         frontier: Frontier,
     },

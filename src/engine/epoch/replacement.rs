@@ -1,83 +1,86 @@
-//! On the coordinator: stands for election without waiting for the election timeout, if there is probably no leader.
+//! Campaigns without waiting for the election timeout when there is probably no leader. Runs on the
+//! coordinator.
 //!
 //! ```text
-//! this member stands                                     again and again, until
-//! when the process of the leader has ended               there is a new leader
+//! this member campaigns                                  and retries until
+//! when the leader's process has exited                   there is a new leader
 //! when it has started and hears no leader                the election timeout takes over
-//! when it refuses a pre-vote, since it has more entries  (one attempt)
+//! when it rejects a pre-vote because its log is ahead    (one attempt)
 //! ```
 //!
-//! Each attempt begins with a pre-vote, which fails while a majority hears a leader.
+//! Each attempt starts with a pre-vote, which fails as long as a majority hears from a leader.
 //!
-//! Several voters can have the same reason at the same time. If all stood at once, each would vote for itself. So they
-//! stand one after the other, in the order of their numbers.
+//! Several voters can have the same reason at the same time. If they campaigned simultaneously,
+//! each would vote for itself, so they are staggered by member ID.
 
 use crate::engine::Core;
 use crate::lane::{ELECTION_TICKS, RaftMessage};
 
-/// When the leader has ended, the first of the other voters stands at once, the second one after this time, the third one
-/// after three times as much, and so on.
-const STAND_MS: u64 = 100;
+/// The stagger after the leader exits: the first voter campaigns immediately, the second after this
+/// delay, the third after three times this delay, and so on.
+const CAMPAIGN_STAGGER_MS: u64 = 100;
 
-/// A member that has started waits for a heartbeat for so many ticks of the Raft clock.
+/// How many Raft ticks a member waits for a heartbeat after startup.
 const LISTEN_TICKS: usize = 2;
 
-/// The reasons that this member has to stand early.
+/// This member's pending reasons to campaign early.
 pub struct LeaderReplacement {
-    /// The leader of lane 0 whose process has ended, and when this was noticed, until there is a new leader.
+    /// The lane 0 leader that exited, and when that was noticed. Cleared once there is a new
+    /// leader.
     ended_leader: Option<(u64, u64)>,
-    planned: Option<Attempts>,
+    planned: Option<PlannedCampaigns>,
 }
 
-/// Attempts at the next ticks of the Raft clock, as long as there is no leader and no new term.
-struct Attempts {
-    /// The term of lane 0 in which they were planned.
+/// Campaigns planned for the next Raft ticks, valid while there is no leader and no new term.
+struct PlannedCampaigns {
+    /// The lane 0 term in which they were planned.
     term: u64,
     wait_ticks: usize,
     left: usize,
 }
 
 impl LeaderReplacement {
-    /// Plans the attempts after the start. The first voters repeat theirs, because the others may not be connected yet. Those
-    /// whose turn would come after the election timeout make none.
+    /// Plans the attempts after startup. The first voters retry, because the others may not be
+    /// connected yet. Voters whose slot falls after the election timeout make no attempt.
     pub fn new(core: &Core) -> LeaderReplacement {
         let wait_ticks = LISTEN_TICKS + steps_to_wait(core, None);
         let left = ELECTION_TICKS.saturating_sub(wait_ticks);
-        let planned = Attempts { term: core.term(), wait_ticks, left };
+        let planned = PlannedCampaigns { term: core.term(), wait_ticks, left };
         LeaderReplacement { ended_leader: None, planned: Some(planned) }
     }
 
-    /// The process of a member has ended, or cannot be reached. This function is called repeatedly
-    /// while that is so. So the next voter stands when its time has come, and a voter that was not
-    /// elected stands again.
+    /// Handles a member that has exited or is unreachable. Called repeatedly while that lasts, so
+    /// each voter campaigns when its slot comes and retries if it is not elected.
     pub fn member_gone(&mut self, core: &mut Core, gone: u64) {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();
-            core.note_why_lead_ends("its process has ended, or cannot be reached");
+            core.note_why_lead_ends("its process has exited or is unreachable");
             self.ended_leader = Some((gone, core.now_ms()));
         }
         let Some((_, since_ms)) = self.ended_leader.filter(|(member, _)| *member == gone) else {
             return;
         };
-        if !can_stand(core) {
+        if !can_campaign(core) {
             self.ended_leader = None;
-        } else if core.now_ms() >= since_ms + STAND_MS * steps_to_wait(core, Some(gone)) as u64 {
+        } else if core.now_ms()
+            >= since_ms + CAMPAIGN_STAGGER_MS * steps_to_wait(core, Some(gone)) as u64
+        {
             stand(core);
         }
     }
 
-    /// Called with each Raft message of lane 0, before the group gets it.
+    /// Inspects each lane 0 Raft message before the group receives it.
     pub fn raft_message(&mut self, core: &Core, message: &RaftMessage) {
-        if core.lanes[0].group.is_ahead_of_candidate(message) && can_stand(core) {
+        if core.lanes[0].group.is_ahead_of_candidate(message) && can_campaign(core) {
             let wait_ticks = steps_to_wait(core, Some(message.from));
             self.planned.take_if(|planned| planned.left == 0);
-            self.planned.get_or_insert(Attempts { term: core.term(), wait_ticks, left: 1 });
+            self.planned.get_or_insert(PlannedCampaigns { term: core.term(), wait_ticks, left: 1 });
         }
     }
 
-    /// Called at each tick of the Raft clock.
+    /// Called on every Raft tick.
     pub fn tick(&mut self, core: &mut Core) {
-        self.planned.take_if(|it| it.left == 0 || it.term != core.term() || !can_stand(core));
+        self.planned.take_if(|it| it.left == 0 || it.term != core.term() || !can_campaign(core));
         let Some(planned) = &mut self.planned else { return };
         if planned.wait_ticks > 0 {
             planned.wait_ticks -= 1;
@@ -90,20 +93,21 @@ impl LeaderReplacement {
     }
 }
 
-fn can_stand(core: &Core) -> bool {
+fn can_campaign(core: &Core) -> bool {
     core.lanes[0].group.leader().is_none() && core.members.has_vote() && !core.is_stopping()
 }
 
-/// 0, 1, 3, 7, …, by the number of voters that stand before this one. `without` cannot be elected.
+/// Returns 0, 1, 3, 7, … depending on how many voters campaign before this one. `without` is not a
+/// candidate.
 fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
     let (voters, this) = (&core.members.voters.voters, core.members.id);
     let before = voters.iter().filter(|voter| **voter < this && Some(**voter) != without);
-    // All others stand before one that should not be elected.
+    // A member that should not be elected goes after all others.
     let before = before.count() + if core.lanes[0].group.stands_late() { voters.len() } else { 0 };
     (1 << before.min(8)) - 1
 }
 
-/// Begins a pre-vote, unless this member has won one and waits for the votes.
+/// Starts a pre-vote, unless this member has already won one and is waiting for votes.
 fn stand(core: &mut Core) {
     if !core.lanes[0].group.is_candidate() {
         core.lanes[0].group.campaign();

@@ -1,4 +1,4 @@
-//! On every core: the steps in which an epoch begins and ends.
+//! The per-core steps of starting and ending an epoch.
 
 use super::Message;
 use crate::engine::{Core, Effects, Engine, EpochRole, LaneState};
@@ -7,16 +7,16 @@ use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs};
 
 impl Engine {
-    /// Raises W to what all cores have installed.
+    /// Advances W to what all cores have applied.
     pub(in crate::engine) fn publish_installed(&mut self, fx: &mut Effects) -> Revision {
         let watermark = self.follower.publish(&self.core);
         self.take_effect(fx);
         if !self.core.is_open() && self.follower.can_serve(watermark) {
             self.watches.open(&mut self.core, &mut self.reads, fx);
-            // This member can answer some of them by itself now.
+            // This member can now serve some of the waiting requests itself.
             self.start_waiting(fx);
         }
-        // A member without others begins with more than its logs prove, but only when it leads.
+        // A single member resumes with more than its logs prove, but only once it leads.
         if !self.core.is_restored()
             && !self.core.members.is_alone
             && self.follower.has_proven(watermark)
@@ -27,7 +27,7 @@ impl Engine {
         watermark
     }
 
-    /// This member has won lane 0 in `term`. Begins to take the lanes of this core in the same term.
+    /// Starts taking this core's lanes in `term`, in which this member has won lane 0.
     pub(in crate::engine) fn begin_to_take(&mut self, term: u64) {
         let core = &mut self.core;
         if core.has_ended(term) {
@@ -39,7 +39,7 @@ impl Engine {
         core.want_turn();
     }
 
-    /// Continues with the lanes that are not won yet.
+    /// Advances the elections of the lanes that are not won yet.
     pub(in crate::engine) fn take_lanes(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         let (mut has_more, now_ms) = (false, core.now_ms());
@@ -49,14 +49,16 @@ impl Engine {
         core.want_turn_if(has_more);
     }
 
-    /// Begins to serve the newest of `epochs`.
+    /// Starts serving the latest of `epochs`.
     pub(in crate::engine) fn serve(&mut self, epochs: &Epochs, fx: &mut Effects) {
-        let EpochRecord { epoch, cut, .. } = *epochs.last().expect("the epoch that begins");
+        let EpochRecord { epoch, cut, .. } =
+            *epochs.last().expect("the starting epoch is recorded");
         self.follower.install_rest(&mut self.core, cut);
         self.take_effect(fx);
         let core = &mut self.core;
         for state in &mut core.lanes {
-            // Not all committed entries: if this message is late, the lane may have some of the next leader already.
+            // Not all committed entries: if this message was delayed, the lane may already have
+            // some from the next leader.
             let installed = self.follower.merge().passed(state.lane());
             state.proposals.begin(installed.index);
         }
@@ -68,8 +70,7 @@ impl Engine {
             coordinator.begin(core);
         }
         if core.has_ended(epoch) {
-            // The member has lost a lane before this core began to serve, perhaps before any core
-            // did.
+            // The member lost a lane before this core started serving, perhaps before any core did.
             core.order.end_epoch(epoch);
             core.answers.run_again();
             return self.leave(epoch, fx);
@@ -83,7 +84,8 @@ impl Engine {
         }
     }
 
-    /// Publishes who leads, and ends the epoch if this core has lost a lane that it had won.
+    /// Publishes the current leader, and ends the epoch if this core has lost a lane that it had
+    /// won.
     pub(in crate::engine) fn check_lead(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         if core.is_coordinator() {
@@ -100,8 +102,8 @@ impl Engine {
         }
     }
 
-    /// The member has lost a lane: steps down in all lanes of this core, and leaves the epoch. No
-    /// lane can be won again in the same term (R4).
+    /// Steps down in all of this core's lanes and leaves the epoch, after the member has lost a
+    /// lane. No lane can be won again in the same term (R4).
     pub(in crate::engine) fn epoch_ended(&mut self, epoch: u64, fx: &mut Effects) {
         let core = &mut self.core;
         core.note_ended(epoch);
@@ -111,7 +113,7 @@ impl Engine {
             state.election.give_up(&mut state.group, epoch);
         }
         if has_led && !leads(core) {
-            core.note_why_lead_ends("it has lost the lead in one of its logs");
+            core.note_why_lead_ends("it has lost leadership of one of its logs");
         }
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.epoch_start.give_up(epoch);
@@ -125,7 +127,7 @@ impl Engine {
         }
     }
 
-    /// Removes everything from this core that belongs to the epoch.
+    /// Drops all of this core's state that belongs to the epoch.
     fn leave(&mut self, epoch: u64, fx: &mut Effects) {
         let core = &mut self.core;
         core.leave(epoch);
@@ -135,13 +137,13 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.leave(core);
         }
-        // Sent before `Left`. So each core has received all events of the epoch when it removes
-        // those above W.
+        // Sent before `Left`, so that each core has all of the epoch's events by the time it
+        // removes those above W.
         self.watches.send_events(core, fx);
         core.send(CoreId(0), Message::Left { epoch }, fx);
     }
 
-    /// Removes everything above W from this core. It was not acknowledged, and may become void.
+    /// Removes everything above W from this core. It was never acknowledged and may become void.
     pub(in crate::engine) fn drop_above(&mut self, at: Revision, fx: &mut Effects) {
         let core = &mut self.core;
         core.control.drop_above(at);
@@ -158,8 +160,8 @@ impl Engine {
         core.send(CoreId(0), Message::Dropped { cuts }, fx);
     }
 
-    /// Begins to follow: all cores have left the last epoch and removed everything above W, which
-    /// is `at`.
+    /// Starts following, once all cores have left the last epoch and removed everything above W
+    /// (`at`).
     pub(in crate::engine) fn follow(&mut self, at: Revision, cuts: &[Cut], fx: &mut Effects) {
         self.follower.begin(&mut self.core, at, cuts, fx);
         self.start_waiting(fx);

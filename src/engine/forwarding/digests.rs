@@ -1,31 +1,31 @@
-//! Requests of this member for the digests of others, with which it compares its data
+//! Requests other members' digests, to compare their data with this member's
 //! ([`Request::PeerHash`]).
 //!
-//! The question is sent like a forwarded request. Each member answers it, also one that does not lead: it waits until it
-//! has everything up to the revision.
+//! The query is sent like a forwarded request. Any member responds, not only the leader, once it
+//! has applied the requested revision.
 
 use std::collections::BTreeMap;
 
 use crate::engine::Effects;
 use crate::request::{Answer, Error, Reply, RequestId};
 
-/// The requests without an answer. There are few, because only the member itself makes them.
+/// The pending requests. There are few, because clients cannot issue them.
 #[derive(Default)]
 pub struct PeerDigests(BTreeMap<RequestId, Asked>);
 
 struct Asked {
     member: u64,
-    /// Then the request ends with an error.
+    /// The request's deadline.
     due_ms: u64,
 }
 
 impl PeerDigests {
-    /// Expects an answer of `member` until `due_ms`.
+    /// Waits for a response from `member` until `due_ms`.
     pub fn expect(&mut self, id: RequestId, member: u64, due_ms: u64) {
         self.0.insert(id, Asked { member, due_ms });
     }
 
-    /// Receives an answer of another member. Returns it if the request is none of these.
+    /// Consumes the response to a digest request, and hands back any other response.
     pub fn receive(
         &mut self,
         id: RequestId,
@@ -41,18 +41,18 @@ impl PeerDigests {
         None
     }
 
-    /// Messages of this member may be lost.
+    /// Fails the requests to `member`, whose responses may be lost.
     pub fn member_gone(&mut self, member: u64, fx: &mut Effects) {
-        self.fail(|asked| asked.member == member, fx);
+        self.fail(|pending| pending.member == member, fx);
     }
 
-    /// Ends the requests that have waited for too long.
+    /// Fails the requests that have timed out.
     pub fn tick(&mut self, now_ms: u64, fx: &mut Effects) {
-        self.fail(|asked| asked.due_ms <= now_ms, fx);
+        self.fail(|pending| pending.due_ms <= now_ms, fx);
     }
 
     fn fail(&mut self, is_lost: impl Fn(&Asked) -> bool, fx: &mut Effects) {
-        let lost = self.0.extract_if(.., |_, asked| is_lost(asked));
+        let lost = self.0.extract_if(.., |_, pending| is_lost(pending));
         fx.answers.extend(lost.map(|(id, _)| (id, Err(Error::Timeout))));
     }
 }

@@ -1,15 +1,16 @@
-//! Requests of clients while this member does not lead (R7).
+//! Handles client requests while this member is not the leader (R7).
 //!
-//! The member reads for its clients itself, at a revision that the leader has confirmed. It
-//! forwards all other requests to the leader, each one once. Their answers wait until this member
-//! has installed everything up to the answer's revision.
+//! Reads are served locally, at a revision confirmed by the leader. All other requests are
+//! forwarded to the leader, at most once. Their replies are held until this member has applied
+//! everything up to the reply's revision.
 //!
-//! If there is no leader, a request waits for some seconds. If the leader is lost after a request
-//! was forwarded to it, it is unknown whether the request was carried out. Then the client gets an
-//! error that says so. A leader that was only replaced still answers: it has either carried out the
-//! request or refuses it, and a refused request goes to the new leader.
+//! Without a leader, a request waits for a few seconds. If the leader is lost after a request was
+//! forwarded, the outcome is unknown, and the client gets an error saying so. A leader that was
+//! merely replaced still responds: it has either executed the request or rejects it, and a rejected
+//! request goes to the new leader.
 //!
-//! A member that stops tells the others before; see [`stop_notices`](crate::engine::forwarding::stop_notices).
+//! A member notifies the others before it shuts down; see
+//! [`stop_notices`](crate::engine::forwarding::stop_notices).
 
 pub mod digests;
 pub mod stop_notices;
@@ -24,14 +25,13 @@ use crate::request::{Answer, Error, Request, RequestId};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
 
-/// Between the cores of a member that does not lead. Valid in every epoch.
+/// Messages between a follower's cores. Valid in every epoch.
 #[derive(Debug)]
 pub enum Message {
-    /// Another member stops, and takes no more requests.
+    /// Another member is shutting down and accepts no more requests.
     StopNotice {
-        /// The member.
         from: u64,
-        /// Identifies the notice there.
+        /// Identifies the notice on that member.
         asker: Asker,
     },
 }
@@ -41,61 +41,61 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
     engine.forwarding.receive_stop_notice(&engine.core, from, asker, fx);
 }
 
-/// A request waits for a leader and its response for this time and two election timeouts, as in etcd.
-const WAIT_MS: u64 = 5000;
+/// A request times out after this long plus two election timeouts, as in etcd.
+const REQUEST_TIMEOUT_MS: u64 = 5000;
 
-/// The same for the digest that another member wants. To compute it takes long in a large store.
-const DIGEST_MS: u64 = 600_000;
+/// The timeout for a digest requested by another member, which is slow to compute on a large store.
+const DIGEST_TIMEOUT_MS: u64 = 600_000;
 
-/// How long a replaced leader may take to answer the requests that were forwarded to it.
-const LATE_ANSWERS_MS: u64 = 1000;
+/// How long a replaced leader has to respond to requests that were forwarded to it.
+const OLD_LEADER_GRACE_MS: u64 = 1000;
 
-/// If a member that has just started knows no leader for this time, it answers what it can without
-/// one, with the data that it has (R12). Before that it waits, since the others may have newer data.
+/// If a member finds no leader for this long after startup, it serves what it can from local data
+/// (R12). It waits first because the others may have newer data.
 const ALONE_AFTER_MS: u64 = 1000;
 
-/// If the disk of this member hangs, it cannot install the revisions for which requests wait. After this time, they get an
-/// error, so that their clients ask other members.
-const HANGING_MS: u64 = 1000;
+/// With a stalled disk, this member cannot apply the revisions that requests are waiting for. They
+/// fail after this long, so that their clients try other members.
+const STALLED_DISK_TIMEOUT_MS: u64 = 1000;
 
-/// If the leader has not returned a confirmed revision within this time, it is asked again.
+/// Retry interval for requesting a confirmed revision from the leader.
 const ASK_AGAIN_MS: u64 = 500;
 
-/// The leader that this core knows, and the state of the requests that wait for the leader or for a
-/// revision. The requests are in [`Answers::as_follower`](crate::engine::requests::answers::Answers::as_follower).
+/// This core's view of the leader, and the state of requests waiting for the leader or for a
+/// revision. The requests themselves are in
+/// [`Answers::as_follower`](crate::engine::requests::answers::Answers::as_follower).
 #[derive(Default)]
 pub struct Forwarding {
     /// The leader and its epoch.
     leader: Option<(u64, u64)>,
-    /// The leader has refused a request, because it does not serve yet, or not any more. Requests wait for the next
-    /// tick or another leader.
+    /// The leader rejected a request because it is not serving yet, or no longer. Requests wait for
+    /// the next tick or another leader.
     has_refused: bool,
-    /// The time at which `leader` has changed, while earlier leaders may still answer requests that
-    /// were forwarded to them.
+    /// When `leader` changed. Set while earlier leaders may still respond to forwarded requests.
     replaced_ms: Option<u64>,
-    /// The newest epoch whose leader has sent a stop notice.
+    /// The latest epoch whose leader has sent a stop notice.
     over: u64,
-    /// Only while this member stops.
+    /// Set only during shutdown.
     stop_notices: Option<StopNotices>,
-    /// The request for a confirmed revision that has no answer yet.
+    /// The in-flight request for a confirmed revision.
     read_index: Option<ReadIndex>,
     /// Reads that need the next confirmed revision.
     unconfirmed: Vec<RequestId>,
-    /// Digests that this member wants of others.
+    /// Digests requested from other members.
     digests: PeerDigests,
     numbers: u64,
-    /// Before this member serves clients: since when it knows no leader, and whether it answers without
-    /// one.
+    /// Until this member serves clients: since when it has known no leader, and whether it is
+    /// serving without one.
     alone_since_ms: Option<u64>,
     answers_alone: bool,
-    /// How often the leader has not confirmed a revision, and how often it had to be asked again.
+    /// Counts of failed and of retried requests for a confirmed revision.
     pub failed_asks: u64,
     pub slow_asks: u64,
-    /// Differs after each start of the core. Answers to requests of an earlier start are ignored.
+    /// Changes on every restart, so that responses to requests from an earlier run are ignored.
     session: u64,
 }
 
-/// A request for a revision that the leader confirms.
+/// A request for a revision confirmed by the leader.
 struct ReadIndex {
     id: RequestId,
     sent_ms: u64,
@@ -103,25 +103,25 @@ struct ReadIndex {
     reads: Vec<RequestId>,
 }
 
-/// Which member can answer a request.
+/// Which member can serve a request.
 enum AnsweredBy {
-    /// This member, with the data that it has.
+    /// This member, from local data.
     This,
-    /// This one, when it has everything up to a revision that the leader confirms.
+    /// This member, once it has applied a revision confirmed by the leader.
     ThisConfirmed,
     /// Only the leader.
     Leader,
 }
 
-/// Whether each member answers the request with the data that it has.
+/// Whether any member can serve the request from local data.
 pub fn needs_no_leader(request: &Request) -> bool {
-    matches!(answered_by(request), AnsweredBy::This)
+    matches!(responder(request), AnsweredBy::This)
 }
 
-fn answered_by(request: &Request) -> AnsweredBy {
+fn responder(request: &Request) -> AnsweredBy {
     match request {
         Request::Range(range) if range.serializable => AnsweredBy::This,
-        // The revision of the long range is confirmed already.
+        // The pinned range's revision is already confirmed.
         Request::Slice(_)
         | Request::HashKv { .. }
         | Request::Hash
@@ -162,8 +162,8 @@ impl Forwarding {
         self.leader().filter(|_| !self.has_refused)
     }
 
-    /// Starts a request that waits for a leader, if it is possible now. Returns it if this member
-    /// can read for it at once.
+    /// Starts a request that is waiting for a leader, if possible. Returns the request if it can be
+    /// read locally right away.
     pub fn start(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) -> Option<Request> {
         let is_open = core.is_open();
         let answers_here = is_open || self.answers_alone;
@@ -173,18 +173,18 @@ impl Forwarding {
         if waiting.stage != RequestStage::Waits || !follows {
             return None;
         }
-        let answered_by = match waiting.request {
+        let responder = match waiting.request {
             // Another member wants the digest at a revision that this member may not have yet.
             Request::HashKv { .. } if is_forwarded(id) => AnsweredBy::ThisConfirmed,
-            _ => answered_by(&waiting.request),
+            _ => responder(&waiting.request),
         };
-        match (answered_by, self.accepting_leader()) {
+        match (responder, self.accepting_leader()) {
             (AnsweredBy::This, _) if answers_here || is_status && is_restored => {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
-            // Until this core is open, its W can be above the leader's, and a later read at another member
-            // would return older data (R7).
+            // Until this core is open, its W can be ahead of the leader's, so a later read on
+            // another member could return older data (R7).
             (AnsweredBy::ThisConfirmed, Some(_)) if is_open => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);
@@ -201,21 +201,22 @@ impl Forwarding {
         None
     }
 
-    /// Asks the leader for a confirmed revision, if reads need one and it was not asked already.
+    /// Requests a confirmed revision from the leader, if reads need one and no request is in
+    /// flight.
     pub fn ask_read_index(&mut self, core: &Core, fx: &mut Effects) {
         let is_idle = self.read_index.is_some() || self.unconfirmed.is_empty();
         if is_idle || !core.follows() {
             return;
         }
         let Some(leader) = self.accepting_leader() else { return };
-        // Some may have waited for too long.
+        // Some may have timed out.
         self.unconfirmed.retain(|id| core.answers.as_follower.contains_key(id));
         if self.unconfirmed.is_empty() {
             return;
         }
         self.numbers += 1;
-        // The leader answers only if it knows the same users and roles. Otherwise this member could
-        // read for clients that have lost a permission, or refuse clients that have got one.
+        // The leader responds only if it has the same users and roles. Otherwise this member could
+        // serve clients that have lost a permission, or reject clients that have gained one.
         let id =
             RequestId { number: READ_INDEX | self.numbers, permit: core.control.auth.permit() };
         let reads = std::mem::take(&mut self.unconfirmed);
@@ -224,7 +225,7 @@ impl Forwarding {
         fx.peers.push((leader, PeerMessage::Forward { asker, request: Request::ReadIndex }));
     }
 
-    /// Asks another member for its digest at `revision`.
+    /// Requests another member's digest at `revision`.
     pub fn ask_digest(
         &mut self,
         core: &Core,
@@ -239,8 +240,8 @@ impl Forwarding {
         fx.peers.push((member, PeerMessage::Forward { asker, request }));
     }
 
-    /// Receives an answer of another member. Returns a request that this member must carry out, or
-    /// forward to the new leader, because the old one has refused it.
+    /// Handles another member's response. If the old leader rejected the request, returns it so
+    /// that this member executes it or forwards it to the new leader.
     pub fn receive_answer(
         &mut self,
         core: &mut Core,
@@ -249,7 +250,7 @@ impl Forwarding {
         fx: &mut Effects,
     ) -> Option<RequestId> {
         if asker.session != self.session {
-            // The answer to a request from before the last start.
+            // A response to a request from before the last restart.
             return None;
         }
         let (id, watermark) = (asker.id, core.order.watermark());
@@ -265,7 +266,7 @@ impl Forwarding {
                         core.waiting.push(revision, Then::Read(read));
                     }
                 }
-                // `ask_read_index` asks again at the next tick, or as soon as there is another leader.
+                // `ask_read_index` retries on the next tick, or as soon as the leader changes.
                 Err(_) => {
                     self.failed_asks += 1;
                     self.has_refused = true;
@@ -279,11 +280,11 @@ impl Forwarding {
         let waiting = core.answers.as_follower.get_mut(&id)?;
         let RequestStage::Sent(to) = waiting.stage else { return None };
         match answer {
-            // The leader has a bug. It may have carried out the request.
+            // A mismatched reply is a bug in the leader, which may still have executed the request.
             Ok(answer) if !answer.reply.answers(&waiting.request) => {
                 core.answers.answer_as_follower(id, Err(Error::Timeout), fx);
             }
-            // That member has not carried out the request.
+            // That member did not execute the request.
             Err(Error::NoLeader) => {
                 waiting.stage = RequestStage::Waits;
                 self.has_refused |= self.leader() == Some(to);
@@ -299,8 +300,8 @@ impl Forwarding {
         None
     }
 
-    /// Another member leads in `epoch`. Returns whether this core did not know that: then all
-    /// requests that wait for a leader must be started.
+    /// Records that `member` leads in `epoch`. Returns true if that is new, in which case the
+    /// caller must start all requests waiting for a leader.
     pub fn follow(&mut self, core: &Core, member: u64, epoch: u64) -> bool {
         let is_old = self.leader.is_some_and(|(_, newest)| newest >= epoch);
         if is_old || epoch <= self.over || core.leads() {
@@ -319,8 +320,8 @@ impl Forwarding {
         }
     }
 
-    /// The process of a member has ended, or cannot be reached. Requests that were sent to it are
-    /// answered with an error, since they may have been carried out.
+    /// Handles a member that has exited or is unreachable. Requests sent to it fail instead of
+    /// being retried, since they may have been executed.
     pub fn member_gone(&mut self, core: &mut Core, member: u64, fx: &mut Effects) {
         if self.leader() == Some(member) {
             self.set_leader(core, None);
@@ -330,16 +331,16 @@ impl Forwarding {
         self.digests.member_gone(member, fx);
     }
 
-    /// While this member stops: sends a stop notice to the others, as soon as it does not lead.
+    /// At shutdown, sends stop notices as soon as this member is no longer the leader.
     pub fn send_stop_notices(&mut self, core: &Core, fx: &mut Effects) {
         if core.is_stopping() && core.follows() && self.stop_notices.is_none() {
             self.stop_notices = Some(StopNotices::send(core, self.session, fx));
         }
     }
 
-    /// Whether this member, which stops, may end without losing forwarded requests. This is so when
-    /// all other members have answered its stop notices, or the time for their answers has passed. A
-    /// single member and a leader send no stop notices, so it is always true for them.
+    /// Whether this member can exit without losing forwarded requests: all peers have acknowledged
+    /// its stop notices or timed out. Always true for a single member or a leader, which send no
+    /// notices.
     pub fn may_end(&self, core: &Core) -> bool {
         let are_answered = |notices: &StopNotices| notices.are_answered(core.now_ms());
         core.members.is_alone
@@ -347,7 +348,7 @@ impl Forwarding {
             || self.stop_notices.as_ref().is_some_and(are_answered)
     }
 
-    /// Another member stops, and takes no more requests. This core forwards none to it from now on.
+    /// Stops forwarding requests to a member that is shutting down.
     pub fn receive_stop_notice(&mut self, core: &Core, from: u64, asker: Asker, fx: &mut Effects) {
         if let Some((leader, epoch)) = self.leader
             && leader == from
@@ -359,13 +360,13 @@ impl Forwarding {
         fx.peers.push((from, PeerMessage::Answered { asker, answer }));
     }
 
-    /// This member leads from now on. Returns the requests that wait, which it must carry out.
+    /// Called on becoming leader. Returns the waiting requests, which this member must now execute.
     pub fn take_over(&mut self, core: &mut Core, fx: &mut Effects) -> Vec<(RequestId, Request)> {
         self.set_leader(core, None);
         self.unconfirmed.clear();
-        // The epoch contains every write that was acknowledged, so these answers are valid.
+        // The epoch includes every acknowledged write, so these replies are valid.
         let answers = core.waiting.take_over();
-        // An earlier leader still answers those that were sent to it.
+        // Requests already sent to an earlier leader still get their response from it.
         let is_here = |_: &_, it: &mut FollowerRequest| !matches!(it.stage, RequestStage::Sent(_));
         let waiting: Vec<_> = core.answers.as_follower.extract_if(.., is_here).collect();
         let mut answered = BTreeSet::new();
@@ -377,8 +378,9 @@ impl Forwarding {
         waiting.map(|(id, FollowerRequest { request, .. })| (id, request)).collect()
     }
 
-    /// Answers without a leader from now on, if this member has known none for some time and has
-    /// everything that it has ever shown. Returns true then: all requests that wait must be started.
+    /// Starts serving without a leader, if none has been known for a while and this member has
+    /// everything that it ever exposed. Returns true on that transition; the caller must then start
+    /// all waiting requests.
     pub fn begin_to_answer_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
         if core.is_open() || core.order.leader().id().is_some() {
             (self.alone_since_ms, self.answers_alone) = (None, false);
@@ -391,9 +393,9 @@ impl Forwarding {
         is_new
     }
 
-    /// Ends requests that have waited for too long, and asks again for a revision if the request
-    /// for it may be lost. Returns true if the leader has refused requests: they must be started again.
-    /// The time limit restarts at `last_part_ms`, when a large revision last made progress.
+    /// Times out requests and retries a possibly lost revision request. Returns true if the leader
+    /// has rejected requests, which the caller must restart. Timeouts count from no earlier than
+    /// `last_part_ms`, when a large revision last made progress.
     pub fn tick(
         &mut self,
         core: &mut Core,
@@ -402,11 +404,11 @@ impl Forwarding {
         fx: &mut Effects,
     ) -> bool {
         let now_ms = core.now_ms();
-        let wait_ms = WAIT_MS + 2 * crate::lane::ELECTION_TICKS as u64 * raft_tick_ms;
+        let wait_ms = REQUEST_TIMEOUT_MS + 2 * crate::lane::ELECTION_TICKS as u64 * raft_tick_ms;
         if core.order.hangs(now_ms) {
             let is_late = |id: &RequestId| {
                 let waiting = core.answers.as_follower.get(id);
-                waiting.is_some_and(|waiting| now_ms >= waiting.since_ms + HANGING_MS)
+                waiting.is_some_and(|waiting| now_ms >= waiting.since_ms + STALLED_DISK_TIMEOUT_MS)
             };
             let late: Vec<_> = core.waiting.as_follower().filter(is_late).collect();
             for id in late {
@@ -414,17 +416,17 @@ impl Forwarding {
             }
         }
         self.digests.tick(now_ms, fx);
-        // Those that have come later have higher numbers.
+        // Request IDs ascend in arrival order.
         let waiting = core.answers.as_follower.iter();
         let old = waiting.take_while(|(_, it)| now_ms >= it.since_ms.max(last_part_ms) + wait_ms);
         let is_late = |(id, waiting): &(&RequestId, &FollowerRequest)| match waiting.stage {
             RequestStage::Runs => false,
-            _ => !is_forwarded(**id) || now_ms >= waiting.since_ms + DIGEST_MS,
+            _ => !is_forwarded(**id) || now_ms >= waiting.since_ms + DIGEST_TIMEOUT_MS,
         };
         for id in old.filter(is_late).map(|(id, _)| *id).collect::<Vec<_>>() {
             core.answers.answer_as_follower(id, Err(Error::Timeout), fx);
         }
-        if self.replaced_ms.take_if(|at_ms| now_ms >= *at_ms + LATE_ANSWERS_MS).is_some() {
+        if self.replaced_ms.take_if(|at_ms| now_ms >= *at_ms + OLD_LEADER_GRACE_MS).is_some() {
             let leader = self.leader();
             core.answers.fail_sent(|to| leader != Some(to), fx);
         }
@@ -436,9 +438,9 @@ impl Forwarding {
         std::mem::take(&mut self.has_refused)
     }
 
-    /// Accepts a request that another member has forwarded, and returns its number here. Refuses it
-    /// if this member does not lead, or will not lead for long, or if too many wait already. Digests are
-    /// also accepted by members that follow.
+    /// Accepts a request forwarded by another member and returns its local ID. Rejects it if this
+    /// member is not the leader or is about to step down, or if too many are pending. Followers
+    /// accept only digest requests.
     pub fn receive_request(
         &mut self,
         core: &mut Core,
@@ -448,7 +450,7 @@ impl Forwarding {
         fx: &mut Effects,
     ) -> Option<RequestId> {
         if is_stop_notice(asker.id) {
-            // The requests of all cores go to that member.
+            // Every core forwards requests to that member, so all must know.
             core.send_to_all(|| Message::StopNotice { from, asker }, fx);
             return None;
         }

@@ -1,11 +1,11 @@
-//! What a member tells the others before it ends, so that no forwarded request is lost.
+//! The shutdown handshake that ensures that no forwarded request is lost.
 //!
-//! When a member stops and does not lead any more, each of its cores sends a *stop notice* to each
-//! other member: the announcement that it takes no more requests. All cores of the other member
-//! answer, and forward no more requests. An answer comes after all requests that the same core has
-//! forwarded. So with the last answer, this member has received and refused all of them.
+//! Once a stopping member is no longer the leader, each of its cores sends every peer a *stop
+//! notice*, announcing that it accepts no more requests. Every core of the peer acknowledges it and
+//! stops forwarding. An acknowledgement arrives after all requests forwarded by the same core, so
+//! by the last one, this member has received and rejected them all.
 //!
-//! A stop notice is a forwarded request whose number has the bit [`STOP_NOTICE`].
+//! A stop notice is a forwarded request whose ID has the [`STOP_NOTICE`] bit set.
 
 use std::collections::BTreeMap;
 
@@ -14,23 +14,24 @@ use crate::engine::{Asker, Core, Effects, PeerMessage};
 use crate::keys::Revision;
 use crate::request::{Answer, Error, Reply, Request, RequestId};
 
-/// How long the others may take to answer.
-const ANSWERS_MS: u64 = 1000;
+/// How long to wait for the acknowledgements.
+const ACK_TIMEOUT_MS: u64 = 1000;
 
 pub fn is_stop_notice(id: RequestId) -> bool {
     id.number & STOP_NOTICE != 0
 }
 
-/// The stop notices of this core.
+/// The stop notices sent by this core.
 pub struct StopNotices {
-    /// Those without all answers, by their numbers.
+    /// The notices that are not fully acknowledged yet.
     open: BTreeMap<RequestId, StopNotice>,
     sent_ms: u64,
 }
 
 struct StopNotice {
     to: u64,
-    /// How many cores have not answered; `None` before the first answer, which tells their number.
+    /// The number of cores that have not acknowledged. `None` until the first acknowledgement,
+    /// which carries the core count.
     missing: Option<i64>,
 }
 
@@ -47,13 +48,13 @@ impl StopNotices {
         StopNotices { open, sent_ms: core.now_ms() }
     }
 
-    /// The answer of a core to a stop notice. In place of a revision it has the number of cores that
-    /// answer.
+    /// A core's acknowledgement of a stop notice. Its revision field carries the member's core
+    /// count.
     pub fn answer(core: &Core) -> Answer {
         Answer { revision: Revision(core.core_count.into()), reply: Reply::Done }
     }
 
-    /// A core of another member has answered.
+    /// Counts an acknowledgement from one of a peer's cores.
     pub fn answered(&mut self, id: RequestId, answer: &Result<Answer, Error>) {
         let (Some(notice), Ok(answer)) = (self.open.get_mut(&id), answer) else { return };
         let Revision(cores) = answer.revision;
@@ -64,14 +65,14 @@ impl StopNotices {
         }
     }
 
-    /// The process of a member has ended, or cannot be reached.
+    /// Stops waiting for a member that has exited or is unreachable.
     pub fn member_gone(&mut self, member: u64) {
         self.open.retain(|_, notice| notice.to != member);
     }
 
-    /// Whether all members have answered, or the time for it has passed.
+    /// Whether all peers have acknowledged, or the timeout has passed.
     pub fn are_answered(&self, now_ms: u64) -> bool {
-        self.open.is_empty() || now_ms >= self.sent_ms + ANSWERS_MS
+        self.open.is_empty() || now_ms >= self.sent_ms + ACK_TIMEOUT_MS
     }
 }
 
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_may_end_when_all_cores_of_all_others_have_answered() {
+    fn a_member_may_exit_once_every_core_of_every_peer_has_acknowledged() {
         let id = |count| RequestId::of_member(STOP_NOTICE | count);
         let notice = |to| StopNotice { to, missing: None };
         let open = [(id(0), notice(2)), (id(1), notice(3)), (id(2), notice(4))].into();
@@ -90,8 +91,8 @@ mod tests {
         notices.answered(id(1), &of_cores(1));
         notices.answered(id(0), &of_cores(3));
         notices.member_gone(4);
-        assert!(!notices.are_answered(101), "a core of member 2 has not answered");
-        assert!(notices.are_answered(100 + ANSWERS_MS), "it is not waited for");
+        assert!(!notices.are_answered(101), "a core of member 2 has not acknowledged");
+        assert!(notices.are_answered(100 + ACK_TIMEOUT_MS), "the wait times out");
         notices.answered(id(0), &of_cores(3));
         assert!(notices.are_answered(101));
     }

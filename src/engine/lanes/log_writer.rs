@@ -1,5 +1,4 @@
-//! Does what the Raft groups of this core ask for: logs their records, and sends their messages to
-//! other members.
+//! Processes the output of this core's Raft groups: logs their records and sends their messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,25 +7,24 @@ use crate::engine::transfer::disk_comparison::DiskComparison;
 use crate::engine::{Core, Effects, PeerMessage};
 use crate::lane::{Committed, ELECTION_TICKS, Output, RaftMessage};
 
-/// While more bytes wait for the disk, a follower takes no further entries, and the leader sends them again. Otherwise they
-/// would fill the memory, and this member's vote would wait behind all of them.
+/// While more than this is waiting for the disk, a follower drops incoming entries, and the leader
+/// resends them. Otherwise they would exhaust memory and delay this member's votes.
 const WAITING_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 1 << 10 } else { 32 << 20 };
 
-/// See the module's documentation.
 pub struct LogWriter {
-    /// The number of the last turn that has logged records.
+    /// The number of the last turn that logged records.
     turn: u64,
     unpersisted: VecDeque<UnpersistedTurn>,
-    /// The bytes of their entries.
+    /// The total size of the entries in `unpersisted`.
     waiting_bytes: usize,
-    /// When records have become durable last.
+    /// When records last became durable.
     persisted_ms: u64,
-    /// The version of the newest list of members of which this log says that it is committed.
+    /// The latest membership version that this log records as committed.
     members_version: u64,
     comparison: DiskComparison,
-    /// The last turn with records before the last tick.
+    /// The value of `turn` at the last tick.
     turn_at_tick: u64,
-    /// Whether the last commit indexes are logged, because this member stops.
+    /// Whether the final commit indexes have been logged at shutdown.
     has_ended: bool,
 }
 
@@ -35,25 +33,24 @@ struct UnpersistedTurn {
     turn: u64,
     since_ms: u64,
     entry_bytes: usize,
-    /// Readies to report to their groups when the records are durable: place of the lane, and
-    /// number of the ready.
+    /// The Raft readies to acknowledge once the records are durable, as (lane index, ready number).
     readies: Vec<(usize, u64)>,
-    /// Messages to other members that must wait until then.
+    /// Peer messages that must wait until then.
     messages: Vec<(u64, PeerMessage)>,
 }
 
-/// What a lane has reached.
+/// A lane's progress in one call to [`LogWriter::drain`].
 pub struct LaneProgress {
-    /// The newest round of [`confirmation_rounds`](crate::engine::confirmation::rounds)
-    /// that a quorum has confirmed.
+    /// The latest [confirmation round](crate::engine::confirmation::rounds) that a quorum has
+    /// confirmed.
     pub confirmed: Option<u64>,
     pub committed: Vec<Committed>,
-    /// Whether its group may ask for more at once.
+    /// Whether the group may have more output right away.
     pub has_more: bool,
 }
 
 impl LogWriter {
-    /// `members_version` is the version of the list of members with which a start begins.
+    /// `members_version` is the membership version at startup.
     pub fn new(members_version: u64) -> LogWriter {
         LogWriter {
             turn: 0,
@@ -72,8 +69,8 @@ impl LogWriter {
         self.unpersisted.is_empty()
     }
 
-    /// The records of `turn` and of all turns before it are durable: reports their readies, and
-    /// sends the messages that had to wait.
+    /// Called when all records up to and including `turn` are durable. Acknowledges their readies
+    /// and sends the deferred messages.
     pub fn persisted(&mut self, core: &mut Core, turn: u64, fx: &mut Effects) {
         self.persisted_ms = core.now_ms();
         self.comparison.persisted(turn, core.now_ms());
@@ -86,12 +83,12 @@ impl LogWriter {
         }
     }
 
-    /// Whether this member, as a follower, does not take the entries of a message, because too many wait for its disk.
+    /// Whether this follower drops the entries in `message` because its disk backlog is too large.
     pub fn refuses(&self, message: &PeerMessage) -> bool {
         self.waiting_bytes > WAITING_BYTES_MAX && message.entry_bytes() > 0
     }
 
-    /// Gives this turn a number, by which the engine is told when its records are durable.
+    /// Assigns this turn the number by which the drive loop reports its records as durable.
     fn number_turn(&mut self, since_ms: u64, fx: &mut Effects) {
         if fx.turn.is_none() {
             self.turn += 1;
@@ -102,14 +99,14 @@ impl LogWriter {
         }
     }
 
-    /// Lane 0 has committed the list of members with this version: logs the commit index at once. Otherwise it is logged
-    /// with the next entry.
+    /// Logs the commit index immediately, instead of with the next entry, because lane 0 has
+    /// committed this membership version.
     pub fn log_members(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
         self.members_version = version;
         self.log_commits(core, fx);
     }
 
-    /// Logs the commit indexes that the log does not have yet, so a start knows that these entries are committed (R12).
+    /// Logs any new commit indexes, so that recovery knows that these entries are committed (R12).
     fn log_commits(&mut self, core: &mut Core, fx: &mut Effects) {
         let now_ms = core.now_ms();
         for state in &mut core.lanes {
@@ -121,8 +118,8 @@ impl LogWriter {
         }
     }
 
-    /// Logs the commit indexes if nothing was logged since the last tick. While there are writes, the log gets them with
-    /// the next entries. A member without others does not need them.
+    /// Logs the commit indexes if nothing was logged since the last tick; under load they ride
+    /// along with the next entries. A single member does not need them.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
         let is_quiet = self.turn == self.turn_at_tick && self.is_idle();
         self.turn_at_tick = self.turn;
@@ -131,23 +128,23 @@ impl LogWriter {
         }
     }
 
-    /// This member stops, and this core has finished its work: logs the last commit indexes.
+    /// Logs the final commit indexes at shutdown, once this core has finished its work.
     pub fn end(&mut self, core: &mut Core, fx: &mut Effects) {
         if !std::mem::replace(&mut self.has_ended, true) {
             if !core.members.is_alone {
                 self.log_commits(core, fx);
             }
-            // The drive loop asks in the next turn whether this core may end.
+            // The drive loop checks in the next turn whether this core may exit.
             core.want_turn();
         }
     }
 
-    /// Whether [`LogWriter::end`] was called, and everything is durable.
+    /// Whether [`LogWriter::end`] was called and everything is durable.
     pub fn has_ended(&self) -> bool {
         self.has_ended && self.is_idle()
     }
 
-    /// Sends a message to another member when all records of this core are durable.
+    /// Sends a peer message once all of this core's records are durable.
     fn send_when_durable(&mut self, to: u64, message: PeerMessage, fx: &mut Effects) {
         match self.unpersisted.back_mut() {
             Some(newest) => newest.messages.push((to, message)),
@@ -155,10 +152,9 @@ impl LogWriter {
         }
     }
 
-    /// On the coordinator: tells a member that it was removed, if that is so. It ends then, so this
-    /// member must never need its vote again, also not after a restart. So a list of members that this
-    /// one has only heard of does not count, and the message waits until the records of this core are
-    /// durable.
+    /// On the coordinator, notifies `member` if it has been removed. It then exits, so this member
+    /// must never need its vote again, even after a restart. The membership must therefore be in
+    /// this member's own log, and the message waits until this core's records are durable.
     pub fn tell_if_removed(&mut self, core: &Core, member: u64, fx: &mut Effects) {
         let is_logged = self.members_version >= core.members.configuration.version;
         if core.is_coordinator() && is_logged && core.members.voters.is_without(member) {
@@ -167,7 +163,7 @@ impl LogWriter {
         }
     }
 
-    /// Does what the group of one lane asks for now.
+    /// Processes the pending output of one lane's Raft group.
     pub fn drain(
         &mut self,
         core: &mut Core,
@@ -184,13 +180,13 @@ impl LogWriter {
             out.behind.drain(..).map(|to| (to, PeerMessage::NeedsCheckpoint { lane, kept }));
         fx.peers.extend(behind);
         let ready = out.ready?;
-        // A ready without records must also wait for those before it: to report it as durable
-        // reports them, too.
-        let at_once = out.stored.is_empty() && self.unpersisted.is_empty();
+        // A ready without records must still wait for earlier ones, because acknowledging it
+        // acknowledges them too.
+        let is_durable = out.stored.is_empty() && self.unpersisted.is_empty();
         let to_peer = |message: RaftMessage| (message.to, PeerMessage::Raft(lane, message));
         fx.peers.extend(out.messages.drain(..).map(to_peer));
         let messages = out.after_persist.drain(..).map(to_peer);
-        if at_once {
+        if is_durable {
             group.persisted(ready);
             fx.peers.extend(messages);
         } else {
@@ -209,29 +205,29 @@ impl LogWriter {
         }
         fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));
         let confirmed = out.confirmed.iter().copied().max();
-        Some(LaneProgress { confirmed, committed: out.committed, has_more: at_once })
+        Some(LaneProgress { confirmed, committed: out.committed, has_more: is_durable })
     }
 
-    /// Compares the disk of this member with the others; see [`disk_comparison`](crate::engine::transfer::disk_comparison).
+    /// Compares this member's disk with its peers'; see
+    /// [`disk_comparison`](crate::engine::transfer::disk_comparison).
     pub fn compare_disks(&mut self, core: &Core) {
         self.comparison.observe(core);
     }
 
-    /// Called at each tick of the Raft clock.
     pub fn raft_tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) {
         let hangs = self.hangs(core.now_ms(), raft_tick_ms);
         self.comparison.tick(core, hangs, fx);
     }
 
-    /// Whether a write has not ended within an election timeout. Records also wait for the write before theirs, so a slow
-    /// disk does not hang as long as writes end.
+    /// Whether no write has completed within an election timeout. Records also queue behind the
+    /// previous write, so a slow disk does not count as stalled while writes keep completing.
     pub fn hangs(&self, now_ms: u64, raft_tick_ms: u64) -> bool {
         let timeout_ms = ELECTION_TICKS as u64 * raft_tick_ms;
         let since_ms = |oldest: &UnpersistedTurn| oldest.since_ms.max(self.persisted_ms);
         self.unpersisted.front().is_some_and(|oldest| now_ms >= since_ms(oldest) + timeout_ms)
     }
 
-    /// The epoch has ended.
+    /// Called when the epoch ends.
     pub fn leave(&mut self) {
         self.comparison.leave();
     }

@@ -1,9 +1,9 @@
-//! The lanes of a core: their shards, the records that they have taken on, and the log that all of them share.
+//! A core's lanes: their shards, their in-flight records, and the log that they share.
 //!
 //! ```text
 //! state        one lane and its shard
-//! proposals    records that are appended and not committed, revisions that are not finished (R2, R3)
-//! log_writer   does what the Raft groups ask for: logs records, sends messages when they are durable (R12)
+//! proposals    uncommitted records and unfinished revisions (R2, R3)
+//! log_writer   logs the Raft groups' records, and sends their messages once those are durable (R12)
 //! ```
 
 pub mod log_writer;
@@ -16,7 +16,7 @@ use log_writer::LaneProgress;
 use proposals::TrackedRecord;
 
 impl Engine {
-    /// A lane of this core has committed entries, or a quorum has confirmed that this member leads.
+    /// Handles a lane's newly committed entries and leadership confirmations.
     pub(in crate::engine) fn lane_progressed(
         &mut self,
         lane_index: usize,
@@ -29,7 +29,7 @@ impl Engine {
         let Some(last) = done.committed.last() else { return };
         let core = &mut self.core;
         let (lane, index) = (core.lanes[lane_index].lane(), last.index);
-        // The next parts of a large revision can be proposed, or all can be applied.
+        // The next parts of a large revision can now be proposed, or all parts applied.
         core.want_turn_if(core.lanes[lane_index].proposals.has_parts());
         let items = core.lanes[lane_index].proposals.commit(index);
         core.lanes[lane_index].group.applied(index);
@@ -52,8 +52,8 @@ impl Engine {
         if is_configured
             && let Some(configuration) = members::changes::newest_configuration(&done.committed)
         {
-            // Without the commit index, a start could ask members that were removed for their
-            // votes.
+            // Without the commit index, a restarted member could request votes from removed
+            // members.
             self.log.log_members(&mut self.core, configuration.version, fx);
             members::changes::send_configuration(&mut self.core, configuration, fx);
         }

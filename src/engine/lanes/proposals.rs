@@ -1,5 +1,4 @@
-//! The records that a lane has taken on: those of this turn, the entries that are proposed and not
-//! committed, and the revisions that are not finished (R2).
+//! A lane's in-flight work: this turn's batch, uncommitted entries, and unfinished revisions (R2).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,83 +7,83 @@ use crate::keys::Revision;
 use crate::lane::Group;
 use crate::redo::{Chunk, Part};
 
-/// Bytes of records that a lane may have in flight. Above this, requests are refused (R3).
+/// Limit on a lane's in-flight records. Above it, requests are rejected (R3).
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 
-/// A larger batch is proposed at once, so that an entry has at most this size and one more record.
+/// A larger batch is proposed immediately, so an entry exceeds this size by at most one record.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// The next part of a large revision is proposed only while fewer bytes are in flight. So heartbeats never wait behind
-/// much of it. Small in tests.
+/// The next part of a large revision is proposed only while less than this is in flight, so
+/// heartbeats never queue behind much of it. Small in tests.
 const PARTS_WINDOW_BYTES: usize = if cfg!(any(test, feature = "sim")) { 32 } else { 2 << 20 };
 
-/// A record without a revision, if the engine must know when it is committed.
+/// A record without a revision whose commit the engine needs to know about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrackedRecord {
-    /// A control record, by its number.
+    /// A control record, by sequence number.
     Control(u64),
     /// The epoch record (R5).
     Epoch,
-    /// A configuration.
+    /// A membership change.
     Members,
-    /// The first entry under the newest configuration (R15).
+    /// The first entry under the latest membership (R15).
     Configured,
 }
 
-/// A revision that the lane has taken and not finished (R2).
+/// A revision that the lane has taken but not finished (R2).
 #[derive(Debug)]
-struct Flight {
+struct InFlightRevision {
     revision: Revision,
     /// The index of its entry; `u64::MAX` until it is proposed.
     index: u64,
-    /// Whether all shards that it changes have installed it.
+    /// Whether all affected shards have applied it.
     is_installed: bool,
 }
 
-/// An entry that has its index, but was not passed to Raft yet: a part of a large revision, or an entry behind one.
+/// An entry that has an index but has not been passed to Raft yet: a part of a large revision, or
+/// an entry queued behind one.
 struct QueuedEntry {
     index: u64,
-    /// The records, or the header of the part.
+    /// The records, or the part's header.
     data: Vec<u8>,
     part: Option<Arc<Chunk>>,
 }
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Proposals {
-    /// The records of this turn.
+    /// This turn's records.
     batch: Vec<u8>,
     /// The highest revision or stamp in the batch.
     newest: Revision,
     batch_items: Vec<TrackedRecord>,
-    /// The items of proposed entries, by index.
+    /// The tracked records of proposed entries, by index.
     proposed_items: VecDeque<(u64, Vec<TrackedRecord>)>,
-    flights: VecDeque<Flight>,
-    /// Entries in flight with their sizes.
+    flights: VecDeque<InFlightRevision>,
+    /// The index and size of each in-flight entry.
     entries: VecDeque<(u64, usize)>,
     bytes_in_flight: usize,
     queue: VecDeque<QueuedEntry>,
-    /// The sum of [`QueuedEntry::data`].
+    /// The total size of all [`QueuedEntry::data`].
     queued_bytes: usize,
     /// The index of the latest part of a large revision.
     last_part: u64,
     committed: u64,
     /// Proposed entries that W does not cover yet, each with its highest revision or stamp.
     uncovered: VecDeque<(u64, Revision)>,
-    /// The newest entry such that W covers it and all entries before it.
+    /// The latest entry up to which W covers everything.
     covered: u64,
 }
 
 impl Proposals {
-    /// Called when this member begins to lead. The entries up to `installed` are installed or void.
+    /// Called on becoming leader. The entries up to `installed` are applied or void.
     pub fn begin(&mut self, installed: u64) {
         self.covered = installed;
-        // They belong to the epoch before.
+        // These belong to the previous epoch.
         self.uncovered.clear();
     }
 
-    /// Ends the epoch: nothing is in flight any more. Revisions in the batch were taken and are
-    /// never logged. The next epoch uses them again.
+    /// Drops everything in flight when the epoch ends. Revisions in the batch are never logged; the
+    /// next epoch reuses them.
     pub fn leave(&mut self) {
         self.batch.clear();
         self.newest = Revision::ZERO;
@@ -97,7 +96,7 @@ impl Proposals {
         (self.queued_bytes, self.last_part) = (0, 0);
     }
 
-    /// Returns the newest entry such that `watermark` covers it and all entries before it.
+    /// Returns the latest entry up to which `watermark` covers everything.
     pub fn cover(&mut self, watermark: Revision) -> u64 {
         while let Some((index, newest)) = self.uncovered.front()
             && *newest <= watermark
@@ -109,59 +108,63 @@ impl Proposals {
         self.covered
     }
 
-    /// The newest committed entry.
+    /// The latest committed index.
     pub fn committed(&self) -> u64 {
         self.committed
     }
 
-    /// Whether another record may be appended. Must be checked before a revision is taken (R3).
+    /// Whether another record may be appended. Must be checked before taking a revision (R3).
     pub fn accept_writes(&self) -> bool {
         self.bytes_in_flight + self.queued_bytes + self.batch.len() < IN_FLIGHT_BYTES_MAX
     }
 
-    /// The records of this turn. After appending one, the caller must call
-    /// [`Proposals::add_revision`] or [`Proposals::add_item`].
+    /// This turn's records. After appending one, the caller must call [`Proposals::add_revision`]
+    /// or [`Proposals::add_item`].
     pub fn batch(&mut self) -> &mut Vec<u8> {
         &mut self.batch
     }
 
-    /// A record with this revision was appended to the batch. If not all of its shards have
-    /// installed it yet, [`Proposals::installed`] must follow.
+    /// Tracks the revision of a record just appended to the batch. Unless `is_installed` is set,
+    /// [`Proposals::installed`] must follow.
     pub fn add_revision(&mut self, group: &mut Group, revision: Revision, is_installed: bool) {
         self.newest = self.newest.max(revision);
-        self.flights.push_back(Flight { revision, index: u64::MAX, is_installed });
+        self.flights.push_back(InFlightRevision { revision, index: u64::MAX, is_installed });
         self.propose_if_large(group);
     }
 
-    /// A record without a revision was appended to the batch. It may have a stamp.
+    /// Tracks a record without a revision that was just appended to the batch.
     pub fn add_item(&mut self, group: &mut Group, item: TrackedRecord, stamp: Option<Revision>) {
         self.newest = self.newest.max(stamp.unwrap_or(Revision::ZERO));
         self.batch_items.push(item);
         self.propose_if_large(group);
     }
 
-    /// Proposes a large batch at once. If this member has just lost the lane, the batch stays:
-    /// `Engine::check_lead` ends the epoch at the end of this turn.
+    /// If this member has just lost the lane, the batch is kept: `Engine::check_lead` ends the
+    /// epoch at the end of this turn.
     fn propose_if_large(&mut self, group: &mut Group) {
         if self.batch.len() > BATCH_BYTES_MAX && group.is_leader() {
             self.propose(group);
         }
     }
 
-    /// Appends a part of a large revision as an entry of its own. All parts of a revision must be added together. Later
-    /// entries wait behind them, so the revisions of the lane still ascend.
+    /// Appends one part of a large revision as its own entry. All parts must be added together.
+    /// Later entries queue behind them, so the lane's revisions still ascend.
     pub fn add_part(&mut self, group: &Group, revision: Revision, part: Part, chunk: Arc<Chunk>) {
         self.enqueue_batch(group);
         self.newest = self.newest.max(revision);
         if part.is_last {
-            self.flights.push_back(Flight { revision, index: u64::MAX, is_installed: false });
+            self.flights.push_back(InFlightRevision {
+                revision,
+                index: u64::MAX,
+                is_installed: false,
+            });
         }
         let mut header = Vec::new();
         chunk.begin_record(&mut header, revision, Some(part));
         self.last_part = self.enqueue(group, header, Some(chunk));
     }
 
-    /// Whether parts of a large revision are not committed yet.
+    /// Whether a large revision has uncommitted parts.
     pub fn has_parts(&self) -> bool {
         self.committed < self.last_part
     }
@@ -172,11 +175,12 @@ impl Proposals {
         self.flights[at].index <= self.committed
     }
 
-    /// Makes the batch one entry, and proposes the queued entries as far as [`PARTS_WINDOW_BYTES`] allows.
+    /// Turns the batch into one entry, and proposes as many queued entries as
+    /// [`PARTS_WINDOW_BYTES`] allows.
     ///
     /// # Panics
-    /// If this member does not lead the lane. The revisions in the batch were taken, so there would
-    /// be a gap (R3). `Engine::check_lead` runs before the batches of a turn are proposed.
+    /// If this member does not lead the lane, because the batch's revisions would leave a gap (R3).
+    /// `Engine::check_lead` runs before a turn's batches are proposed.
     pub fn propose(&mut self, group: &mut Group) {
         self.enqueue_batch(group);
         while let Some(QueuedEntry { index, mut data, part }) = self
@@ -187,7 +191,7 @@ impl Proposals {
             data.extend_from_slice(part.as_deref().map_or(&[], Chunk::bytes));
             self.bytes_in_flight += data.len();
             self.entries.push_back((index, data.len()));
-            assert_eq!(group.propose(data).ok(), Some(index), "a leading lane takes proposals");
+            assert_eq!(group.propose(data).ok(), Some(index), "a leading lane accepts proposals");
         }
     }
 
@@ -199,7 +203,8 @@ impl Proposals {
         }
     }
 
-    /// Queues an entry with all revisions and items that have none yet. Returns its index.
+    /// Queues an entry, assigns it all revisions and tracked records that have no entry yet, and
+    /// returns its index.
     fn enqueue(&mut self, group: &Group, data: Vec<u8>, part: Option<Arc<Chunk>>) -> u64 {
         let index = self.queue.back().map_or_else(|| group.last_index(), |last| last.index) + 1;
         self.queued_bytes += data.len();
@@ -217,7 +222,8 @@ impl Proposals {
         index
     }
 
-    /// Entries up to `index` are committed. Returns their items, each with the index of its entry.
+    /// Marks the entries up to `index` as committed, and returns their tracked records with their
+    /// indexes.
     pub fn commit(&mut self, index: u64) -> Vec<(u64, TrackedRecord)> {
         self.committed = self.committed.max(index);
         while let Some(&(entry, bytes)) = self.entries.front()
@@ -236,7 +242,7 @@ impl Proposals {
         items
     }
 
-    /// All shards have installed the records from revision `first` to `last`.
+    /// Marks revisions `first` to `last` as applied in all shards.
     pub fn installed(&mut self, first: Revision, last: Revision) {
         let from = self.flights.partition_point(|flight| flight.revision < first);
         let flights = self.flights.range_mut(from..);
@@ -244,8 +250,8 @@ impl Proposals {
         flights.for_each(|flight| flight.is_installed = true);
     }
 
-    /// Finishes revisions that are committed and installed in all shards (R2). Returns whether
-    /// [`Proposals::oldest`] has changed.
+    /// Finishes the revisions that are committed and applied in all shards (R2). Returns whether
+    /// [`Proposals::oldest`] changed.
     pub fn retire(&mut self) -> bool {
         let before = self.flights.len();
         while let Some(flight) = self.flights.front()
@@ -257,17 +263,16 @@ impl Proposals {
         self.flights.len() != before
     }
 
-    /// The oldest revision that the lane has taken and not finished (R2).
+    /// The oldest revision that the lane has taken but not finished (R2).
     pub fn oldest(&self) -> Option<Revision> {
         self.flights.front().map(|flight| flight.revision)
     }
 
-    /// Whether records wait to be proposed.
     pub fn has_batch(&self) -> bool {
         !self.batch.is_empty()
     }
 
-    /// Asserts what holds between two turns; `watermark` is the current one.
+    /// Asserts the invariants that hold between turns.
     #[cfg(any(test, feature = "sim"))]
     pub fn check(&self, watermark: Revision) {
         assert!(self.flights.iter().is_sorted_by_key(|flight| flight.revision));

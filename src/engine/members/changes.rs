@@ -1,5 +1,5 @@
-//! On the core of lane 0: checks and logs changes of the members, one at a time. Also tells the drive loop, the operators
-//! and removed members about them.
+//! Validates and logs membership changes on the coordinator, one at a time. Also notifies the drive
+//! loop, operators and removed members.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,29 +18,29 @@ use crate::request::{Answer, Error, MemberChange, MemberError, Reply};
 /// The default of etcd's `--max-learners`.
 const LEARNERS_MAX: usize = 1;
 
-/// On the coordinator: changes of the members.
+/// The coordinator's queue of membership changes.
 #[derive(Default)]
 pub struct MemberChanges {
     running: Option<MemberChangeProgress>,
     waiting: VecDeque<(Origin, MemberChange)>,
-    /// Clients that get their answers as soon as their changes are in effect. Each with the member
-    /// that it promotes, if any.
+    /// Clients waiting for their change to take effect, each with the member that it promotes, if
+    /// any.
     askers: Vec<(Origin, Option<u64>)>,
-    /// Joining members, each with a core: the member has nearly all entries of that core's lanes.
+    /// Pairs of a joining member and a core on whose lanes it has caught up.
     caught_up: BTreeSet<(u64, CoreId)>,
 }
 
 /// The change in progress.
 struct MemberChangeProgress {
-    /// The client that waits until the configuration is committed, with the member that it
-    /// promotes, if any.
+    /// The client waiting for the configuration to commit, with the member that it promotes, if
+    /// any.
     asker: Option<(Origin, Option<u64>)>,
-    /// How many lanes have not committed an entry under the new configuration yet.
+    /// The number of lanes that have not yet committed an entry under the new configuration.
     lanes: u16,
 }
 
 impl MemberChanges {
-    /// Begins a change of the members, or lets it wait until the change in progress is finished.
+    /// Starts a membership change, or queues it behind the one in progress.
     pub fn change(
         &mut self,
         core: &mut Core,
@@ -52,7 +52,7 @@ impl MemberChanges {
         self.proceed(core, fx);
     }
 
-    /// Begins the next change that waits, unless one is in progress. Called in each turn.
+    /// Starts the next queued change, unless one is in progress. Called every turn.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         while self.running.is_none()
             && let Some((origin, change)) = self.waiting.pop_front()
@@ -61,11 +61,13 @@ impl MemberChanges {
             let is_new = |member| core.members.voters.is_without(member);
             let may_answer = |member| !is_new(member) && !lane.is_silent(member);
             match changed(core, &change) {
-                Ok(changed) if are_started(core, &changed, |member| lane.has_answered(member)) => {
+                Ok(changed)
+                    if has_live_quorum(core, &changed, |member| lane.has_answered(member)) =>
+                {
                     self.begin(core, origin, &change, changed, fx);
                 }
-                // A new leader needs only a quorum to serve. The answers of the others may still come.
-                Ok(changed) if are_started(core, &changed, may_answer) => {
+                // A new leader serves as soon as it has a quorum, so the others may yet respond.
+                Ok(changed) if has_live_quorum(core, &changed, may_answer) => {
                     return self.waiting.push_front((origin, change));
                 }
                 refused => {
@@ -85,9 +87,8 @@ impl MemberChanges {
         fx: &mut Effects,
     ) {
         if !changed.members.iter().any(|member| member.id == core.members.id) {
-            // A leader does not remove itself: it transfers its leadership, and the next leader
-            // makes the change. If another member has forwarded the request, that member sends it
-            // to the next leader.
+            // A leader does not remove itself: it transfers leadership, and the next leader makes
+            // the change. A member that forwarded the request resends it there.
             core.order.leader().hand_to(None);
             core.want_turn();
             return core.respond(origin, Err(Error::NoLeader), fx);
@@ -109,14 +110,15 @@ impl MemberChanges {
         configuration.version += 1;
         self.running = Some(MemberChangeProgress { asker, lanes: core.lane_count });
         // The configuration must be the first record of its entry. If this member has just lost the
-        // lane, it cannot propose, and the epoch ends in this turn.
+        // lane, it cannot propose, and the epoch ends in this turn anyway.
         if core.lanes[0].group.is_leader() {
             core.lanes[0].propose();
         }
         core.log(LaneId(0), TrackedRecord::Members, &Record::Members(configuration));
     }
 
-    /// On a leader: logs the marks that the list of members does not have yet, unless the members are changing.
+    /// On the leader, logs directory IDs that the membership is missing, unless a change is in
+    /// progress.
     pub fn log_marks(&mut self, core: &mut Core) {
         let mut configuration = (*core.members.configuration).clone();
         if core.leads() && self.running.is_none() && add_marks(core, &mut configuration) {
@@ -124,8 +126,8 @@ impl MemberChanges {
         }
     }
 
-    /// A joining member has nearly all entries of the lanes of core `from`. Gives the member its
-    /// vote when that is so on all cores.
+    /// Records that a joining member has caught up on the lanes of core `from`. Makes it a voter
+    /// once that holds on all cores.
     pub fn caught_up(&mut self, core: &mut Core, from: CoreId, member: u64) {
         self.caught_up.insert((member, from));
         let cores = self.caught_up.iter().filter(|(of, _)| *of == member).count();
@@ -135,8 +137,8 @@ impl MemberChanges {
         self.caught_up.clear();
         let mut changed = (*core.members.configuration).clone();
         add_marks(core, &mut changed);
-        // If the list lacked its mark, the others could refuse it after a restart, although they need its vote (R15). Its
-        // cores report again.
+        // Without its directory ID in the membership, the others could reject it after a restart
+        // even though they need its vote (R15). The cores will report again.
         let is_listed = changed.birth == 0 || changed.marks.contains_key(&member);
         if let Some(at) = changed.joining.iter().position(|joining| *joining == member)
             && is_listed
@@ -146,8 +148,8 @@ impl MemberChanges {
         }
     }
 
-    /// Answers the client whose configuration is committed now. The answer to a promotion waits
-    /// until the member can vote.
+    /// Responds to the client whose configuration was just committed. The response to a promotion
+    /// waits until the member can vote.
     pub fn answer(&mut self, core: &mut Core, fx: &mut Effects) {
         self.askers.extend(self.running.as_mut().and_then(|running| running.asker.take()));
         let configuration = Arc::clone(&core.members.configuration);
@@ -161,8 +163,8 @@ impl MemberChanges {
         }
     }
 
-    /// One more lane has committed an entry under the newest configuration. After the last one, the
-    /// next change begins.
+    /// Counts a lane that has committed an entry under the latest configuration. After the last
+    /// one, starts the next change.
     pub fn lane_configured(&mut self, core: &mut Core, fx: &mut Effects) {
         let Some(MemberChangeProgress { lanes, .. }) = &mut self.running else { return };
         *lanes -= 1;
@@ -174,8 +176,8 @@ impl MemberChanges {
     }
 }
 
-/// Adds the marks that this member knows and the list does not have. Returns whether there are any. A mark in the list
-/// never changes. A member without others needs none.
+/// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
+/// recorded ID never changes. A single member needs none.
 pub fn add_marks(core: &Core, list: &mut Configuration) -> bool {
     let Some(own) = core.marks.get(&core.members.id).filter(|_| list.members.len() > 1) else {
         return false;
@@ -192,7 +194,7 @@ pub fn add_marks(core: &Core, list: &mut Configuration) -> bool {
     list.marks.len() > before
 }
 
-/// The configuration after a change. Its version is still the old one.
+/// The configuration after `change`, with the version not yet incremented.
 fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberError> {
     let configuration = (*core.members.configuration).clone();
     let Configuration { version, mut members, mut joining, mut marks, birth } = configuration;
@@ -242,21 +244,22 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
     Ok(Configuration { version, members, joining, marks, birth })
 }
 
-/// Whether this member and those for which `runs` is true are a quorum after a change, with and without the votes of
-/// joining members.
-fn are_started(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> bool) -> bool {
+/// Whether this member and those for which `runs` is true form a quorum after the change, both with
+/// and without joining members.
+fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> bool) -> bool {
     let is_started = |id: &&u64| **id == core.members.id || runs(**id);
     let have_quorum = |voters: &[u64]| voters.iter().filter(is_started).count() > voters.len() / 2;
     let voters = |of: &Configuration| -> Vec<u64> {
         of.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
     };
     let (before, after) = (voters(&core.members.configuration), voters(changed));
-    // A cluster of one member may grow: the second member can start only after the change.
+    // A single-member cluster may always grow, because the second member can only start after the
+    // change.
     let begins = before.len() == 1 && after.len() == 2;
     have_quorum(&Voters::from(changed).voters) && (begins || have_quorum(&after))
 }
 
-/// Tells the coordinator which joining members have nearly all entries of this core's lanes.
+/// Reports to the coordinator which joining members have caught up on this core's lanes.
 pub fn tell_caught_up(core: &mut Core, fx: &mut Effects) {
     if !core.leads() || core.members.configuration.joining.is_empty() {
         return;
@@ -268,7 +271,7 @@ pub fn tell_caught_up(core: &mut Core, fx: &mut Effects) {
     }
 }
 
-/// On the coordinator: tells operators what a new configuration changes.
+/// On the coordinator, logs for operators what a new configuration changes.
 pub fn note_changes(core: &Core, configuration: &Configuration, fx: &mut Effects) {
     if !core.is_coordinator() {
         return;
@@ -293,8 +296,7 @@ pub fn note_changes(core: &Core, configuration: &Configuration, fx: &mut Effects
     }
 }
 
-/// On the coordinator: passes the list of members to the drive loop, which manages the connections to
-/// them.
+/// On the coordinator, passes the membership to the drive loop, which manages peer connections.
 pub fn tell_members(core: &Core, fx: &mut Effects) {
     if core.is_coordinator() {
         let known = core.control.known_members(&core.members.configuration);
@@ -302,8 +304,8 @@ pub fn tell_members(core: &Core, fx: &mut Effects) {
     }
 }
 
-/// The newest configuration in `entries` of lane 0. A configuration is the first record of its
-/// entry.
+/// The latest configuration in lane 0's `entries`. A configuration is always the first record of
+/// its entry.
 pub fn newest_configuration(entries: &[Committed]) -> Option<Configuration> {
     entries.iter().rev().find_map(|entry| match Reader::new(&entry.data).record() {
         Ok(Some(Seen::Other(Record::Members(configuration)))) => Some(configuration),
@@ -320,9 +322,8 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
     core.send_to_all(|| Message::Switch { configuration: Arc::clone(&configuration) }, fx);
 }
 
-/// Asks the other members for their list of members, if this one has no vote and has not heard from
-/// a leader for some time: it may have been removed. A voter need not ask. It stands for election,
-/// and the others tell it then.
+/// Sends this member's configuration to its peers if it is a non-voter that has not heard from a
+/// leader for a while, to learn whether it was removed. A voter finds out when it campaigns.
 pub fn ask_whether_removed(core: &Core, fx: &mut Effects) {
     let is_voter = core.members.has_vote();
     if !is_voter && core.is_coordinator() && core.lanes[0].group.misses_leader() {
@@ -332,20 +333,21 @@ pub fn ask_whether_removed(core: &Core, fx: &mut Effects) {
     }
 }
 
-/// Processes the list of members of another member. A member that was removed ends only when another
-/// one says so: its own log does not show whether the others still need its vote.
+/// Handles a peer's configuration. A removed member exits only when a peer says so, because its own
+/// log does not show whether the others still need its vote.
 pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Effects) {
     let births = (theirs.birth, core.members.configuration.birth);
     if births.0 != births.1 && births.0 != 0 && births.1 != 0 {
-        // It is the list of another cluster.
+        // The configuration belongs to another cluster.
         return;
     }
-    // A new member has no marks, but a newer list than members that do not know of it yet.
+    // A new member has no directory IDs, but its configuration is newer than that of members that
+    // do not know of it yet.
     let own = &core.members.configuration;
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
     fx.removed |= is_new && theirs.members.iter().all(|it| it.id != core.members.id);
-    // A leader changes its quorum only by its own log: it counts acknowledgements that were given while others voted, and the
-    // others may have a new leader already.
+    // A leader changes its quorum only through its own log: it counts acknowledgements given under
+    // the old voters, and the others may already have a new leader.
     if !core.leads() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
         send_configuration(core, (**theirs).clone(), fx);
     }

@@ -1,18 +1,18 @@
-//! The members of the cluster, as this core knows them.
+//! This core's view of the cluster membership.
 
 use std::sync::Arc;
 
 use crate::lane::Voters;
 use crate::redo::Configuration;
 
-/// The newest committed configuration, and the place of this member in it.
+/// The latest committed configuration, and this member's place in it.
 pub struct Membership {
-    /// The Raft number of this member.
+    /// This member's Raft ID.
     pub id: u64,
     pub configuration: Arc<Configuration>,
-    /// The members that vote, and the others.
+    /// The voters and learners.
     pub voters: Voters,
-    /// Whether the cluster has no other member.
+    /// Whether this is a single-member cluster.
     pub is_alone: bool,
 }
 
@@ -23,7 +23,6 @@ impl Membership {
         Membership { id, configuration, voters, is_alone }
     }
 
-    /// The other members.
     pub fn others(&self) -> impl Iterator<Item = u64> + use<> {
         let all = self.voters.voters.iter().chain(&self.voters.learners).copied();
         let all: Vec<u64> = all.filter(|member| *member != self.id).collect();
@@ -34,12 +33,10 @@ impl Membership {
         self.voters.voters.contains(&member)
     }
 
-    /// Whether this member has a vote.
     pub fn has_vote(&self) -> bool {
         self.is_voter(self.id)
     }
 
-    /// Number of members that are a quorum.
     pub fn quorum(&self) -> usize {
         self.voters.voters.len() / 2 + 1
     }

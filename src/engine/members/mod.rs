@@ -1,24 +1,26 @@
-//! The members of the cluster, and how they change (R15).
+//! Cluster membership and membership changes (R15).
 //!
 //! ```text
-//! core 0      checks ─▶ logs the new configuration in lane 0 ─▶ it is committed ─▶ answers
+//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed ─▶ responds
 //! any member  all its lanes switch to it
-//! leader      logs an entry in each lane ─▶ all are committed ─▶ the next change begins
+//! leader      logs an entry in each lane ─▶ all are committed ─▶ the next change starts
 //! ```
 //!
-//! A new member gets its vote when it has caught up and the list has its mark. The leader checks that in each turn, and then
-//! logs one more configuration. Until then a quorum does not need the new member. That is
-//! necessary, because it may need a new checkpoint, which cannot be made while a quorum is missing.
+//! A new member becomes a voter once it has caught up and the membership records its directory ID.
+//! The leader checks this every turn and then logs another configuration. Until then, the quorum
+//! must not depend on the new member: it may need a new checkpoint, which cannot be created without
+//! a quorum.
 //!
-//! The list also has the mark of each member's data directory, so that an empty directory cannot take the place of one
-//! that is lost (`cluster::check_marks`). The first list with marks is committed before the cluster answers clients.
+//! The membership records each member's directory ID, so that an empty data directory cannot take
+//! the place of a lost one (`cluster::check_marks`). The first membership with directory IDs is
+//! committed before the cluster serves clients.
 //!
-//! One member is added, removed or promoted at a time, so that a quorum of the old configuration
-//! and one of the new have a member in common. A configuration counts as soon as it is committed in
-//! lane 0, whatever the epoch.
+//! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
+//! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.
 //!
-//! The client's answer does not wait for the other lanes. When a cluster of one member grows, they
-//! commit only after the second member has started, and its operator starts it after the answer.
+//! The client's response does not wait for the other lanes. When a single-member cluster grows,
+//! they commit only after the second member starts, and the operator starts it only after the
+//! response.
 
 pub mod changes;
 pub mod membership;
@@ -33,11 +35,11 @@ use membership::Membership;
 
 #[derive(Debug)]
 pub enum Message {
-    /// Lane 0 has committed a list of members. All lanes of the receiving core switch to it.
+    /// Lane 0 has committed a configuration. All of the receiver's lanes switch to it.
     Switch { configuration: Arc<Configuration> },
-    /// A lane of the sending core has committed an entry under the newest list of members.
+    /// One of the sender's lanes has committed an entry under the latest configuration.
     Configured,
-    /// To the core of lane 0: a joining member has nearly all entries of all lanes of `core`.
+    /// To the coordinator: a joining member has nearly all entries of the lanes of `core`.
     CaughtUp { core: CoreId, member: u64 },
 }
 
@@ -75,13 +77,13 @@ impl Engine {
         before.for_each(|member| self.log.tell_if_removed(core, member, fx));
         changes::tell_members(core, fx);
         if !core.members.has_vote() {
-            // An earlier leader may have removed this member. raft-rs drops the proposals of a
-            // leader that is no member.
+            // An earlier leader may have removed this member. raft-rs drops proposals from a leader
+            // that is not a member.
             if core.lanes.iter().any(|state| state.group.is_leader()) {
-                core.note_why_lead_ends("it has no vote any more");
+                core.note_why_lead_ends("it is no longer a voter");
             }
             for state in &mut core.lanes {
-                // The others may still elect it.
+                // The others could still elect it.
                 if state.group.is_leader() || state.group.stands_for().is_some() {
                     state.group.step_down();
                 }

@@ -1,4 +1,4 @@
-//! On the core of lane 0: decides which ranges move, and directs the current move.
+//! The coordinator's side of range moves: decides what to move and drives the current move.
 
 use super::{Message, RangeMove};
 use crate::engine::control::records::ControlRecords;
@@ -11,35 +11,35 @@ use crate::route::balance::{Balancer, LaneLoad, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
-/// A quorum that works commits the range map of a move within this time.
-const QUORUM_MS: u64 = 1000;
+/// A healthy quorum commits a move's range map within this time.
+const QUORUM_TIMEOUT_MS: u64 = 1000;
 
-/// Decides which ranges move, and has the current move.
+/// The load balancer and the current move.
 pub struct RangeMoves {
     current: Option<MoveProgress>,
     balancer: Balancer,
     due_ms: u64,
-    /// The next moves have waited for a checkpoint.
+    /// Whether the next moves have already waited for a checkpoint.
     has_waited: bool,
 }
 
-/// What the load of the lanes asks for.
+/// The outcome of a balancing decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Balance {
     Nothing,
     /// A move was planned.
     Move,
-    /// A checkpoint, so that the next move has little to send.
+    /// A checkpoint is needed first, so that the next move has little to send.
     Checkpoint,
 }
 
 /// A planned or running move.
 struct MoveProgress {
     range_move: RangeMove,
-    /// When it began. Before that it waits for operations over all shards.
+    /// When it started. `None` while it waits for operations over all shards.
     began_ms: Option<u64>,
-    /// Whether the new range map is in effect. From then on the keys move, even if this member no
-    /// longer leads.
+    /// Whether the new range map is in effect. From then on the keys move even if this member loses
+    /// leadership.
     is_mapped: bool,
 }
 
@@ -49,8 +49,8 @@ impl RangeMoves {
         RangeMoves { current: None, balancer, due_ms: 0, has_waited: false }
     }
 
-    /// The epoch has ended. A move with a range map that is in effect continues, because its keys
-    /// still arrive.
+    /// Cancels the move when the epoch ends, unless its range map is in effect and its keys are
+    /// already moving.
     pub fn leave(&mut self) {
         self.current.take_if(|current| !current.is_mapped);
     }
@@ -60,38 +60,40 @@ impl RangeMoves {
         self.current.is_some()
     }
 
-    /// Whether a range is being moved.
+    /// Whether a move is running, not merely planned.
     pub fn is_moving(&self) -> bool {
         self.current.as_ref().is_some_and(|current| current.began_ms.is_some())
     }
 
-    /// Whether a move has waited for more than [`QUORUM_MS`] until its range map is committed.
+    /// Whether a move has waited more than [`QUORUM_TIMEOUT_MS`] for its range map to commit.
     pub fn waits_for_quorum(&self, now_ms: u64) -> bool {
         let unmapped = self.current.as_ref().filter(|current| !current.is_mapped);
-        unmapped.and_then(|current| current.began_ms).is_some_and(|at| now_ms > at + QUORUM_MS)
+        unmapped
+            .and_then(|current| current.began_ms)
+            .is_some_and(|at| now_ms > at + QUORUM_TIMEOUT_MS)
     }
 
-    /// The current move waits for something else than a quorum.
+    /// Restarts the quorum timer, because the move is waiting for something else.
     pub fn restart_timer(&mut self, now_ms: u64) {
         if let Some(MoveProgress { began_ms: Some(began_ms), .. }) = &mut self.current {
             *began_ms = now_ms;
         }
     }
 
-    /// Whether `op` is the current move.
     pub fn is_operation(&self, op: ClaimId) -> bool {
         self.current.as_ref().is_some_and(|current| current.range_move.op == op)
     }
 
-    /// Processes the load report of a core.
+    /// Records a core's load report.
     pub fn load(&mut self, from: CoreId, asked: u64, loads: Vec<LaneLoad>) {
         self.balancer.asked(from, asked);
         loads.into_iter().for_each(|load| self.balancer.report(load));
     }
 
-    /// Plans a move if it is time, and the load of the lanes is uneven. `sends_much` tells whether the newest checkpoint
-    /// lacks much: a move sends that part of its range, and all requests for the range wait. So it waits for a
-    /// checkpoint first, but not for a second one, because clients may write as fast as checkpoints are made.
+    /// Plans a move if one is due and the lanes' load is uneven. `sends_much` is set if a lot of
+    /// data is uncheckpointed. A move has to send that data while all requests for its range wait,
+    /// so it then asks for a checkpoint first. It does so only once, because clients may write as
+    /// fast as checkpoints complete.
     pub fn balance(&mut self, core: &mut Core, sends_much: bool) -> Balance {
         if core.now_ms() < self.due_ms || core.lane_count == 1 || self.has_move() {
             return Balance::Nothing;
@@ -108,8 +110,8 @@ impl RangeMoves {
         if self.plan(core, range, to) { Balance::Move } else { Balance::Nothing }
     }
 
-    /// Plans to move `range` to lane `to`. Returns false if several lanes own parts of it, or if
-    /// `to` owns it already.
+    /// Plans to move `range` to lane `to`. Returns false if it spans several lanes or `to` already
+    /// owns it.
     pub fn plan(&mut self, core: &mut Core, range: KeyRange, to: LaneId) -> bool {
         let Some(from) = core.control.map.sole_owner(&range) else { return false };
         if range.is_empty() || from == to || to.0 >= core.lane_count {
@@ -121,7 +123,7 @@ impl RangeMoves {
         true
     }
 
-    /// Begins the planned move, if there is one: latches its range.
+    /// Starts the planned move, if any, by latching its range.
     pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
         let Some(planned) = self.current.as_mut().filter(|planned| planned.began_ms.is_none())
         else {
@@ -143,7 +145,7 @@ impl RangeMoves {
         &self.current.as_ref().expect("a move in progress").range_move
     }
 
-    /// The range is latched: asks its shard to report when everything in it is committed.
+    /// Once the range is latched, asks its shard to report when everything in it is committed.
     pub fn claimed(&self, core: &mut Core, result: &ClaimResult, fx: &mut Effects) {
         let range_move = self.running().clone();
         assert!(
@@ -153,7 +155,7 @@ impl RangeMoves {
         core.send(core.core_of(range_move.from), Message::Settle { range_move }, fx);
     }
 
-    /// Everything in the range is committed: logs the new range map.
+    /// Logs the new range map, once everything in the range is committed.
     pub fn settled(&self, core: &mut Core, records: &mut ControlRecords) {
         let range_move = self.running().clone();
         let map = core.control.map.moved(&range_move.range, range_move.to);
@@ -161,14 +163,14 @@ impl RangeMoves {
         records.log_map(core, control, range_move);
     }
 
-    /// The new range map is in effect on this core.
+    /// Called when the new range map takes effect on this core.
     pub fn mapped(&mut self) {
         if let Some(current) = &mut self.current {
             current.is_mapped = true;
         }
     }
 
-    /// The new owner has all keys: the move has ended. Releases its latch.
+    /// Finishes the move and releases its latch, once the new owner has all keys.
     pub fn arrived(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let done = self.current.take().expect("a move in progress");
         self.due_ms = core.now_ms();

@@ -1,17 +1,17 @@
-//! Moves key ranges between the shards of this member, until the cores have equal work (R10).
+//! Moves key ranges between this member's shards to balance the load across cores (R10).
 //!
 //! ```text
 //! core 0      Claim ─▶ old owner      latches the range; new requests for it wait
-//! core 0      Settle ─▶ old owner     answers when everything in the range is committed
+//! core 0      Settle ─▶ old owner     replies when everything in the range is committed
 //! core 0      logs the new range map  it takes effect on all cores like any control record
-//! old owner   Piece … ─▶ new owner    keys, history and watchers, in bounded pieces
+//! old owner   Piece … ─▶ new owner    keys, history and watchers, in bounded chunks
 //! new owner   Arrived ─▶ core 0       has all of them, and the range map
-//! core 0      Release ─▶ old owner    the requests that have waited go to the new owner
+//! core 0      Release ─▶ old owner    the waiting requests go to the new owner
 //! ```
 //!
-//! A move excludes operations over all shards, and checkpoints with frozen shards; see
-//! [`Coordinator`](crate::engine::coordinator::Coordinator). A move is cancelled if its epoch ends before the new range
-//! map is in effect.
+//! A move is mutually exclusive with operations over all shards and with checkpoints that have
+//! frozen the shards; see [`Coordinator`](crate::engine::coordinator::Coordinator). A move is
+//! cancelled if its epoch ends before the new range map takes effect.
 
 pub mod director;
 pub mod steps;
@@ -24,43 +24,33 @@ use crate::shard::Moving;
 
 #[derive(Debug)]
 pub enum Message {
-    /// Asks for [`Message::Settled`]. The range is latched.
+    /// Requests [`Message::Settled`] for a latched range.
     Settle { range_move: RangeMove },
-    /// All writes in a range that is to move are committed.
+    /// All writes in the range to be moved are committed.
     Settled,
-    /// The next keys of a range that moves.
-    Piece {
-        range_move: RangeMove,
-        moving: Moving,
-        /// Whether this is the last piece.
-        last: bool,
-    },
-    /// The new owner has all keys of a range that has moved.
+    /// The next chunk of a moving range.
+    Piece { range_move: RangeMove, moving: Moving, last: bool },
+    /// The new owner has received the whole range.
     Arrived { op: ClaimId },
-    /// The load of the sending core since its last report.
+    /// The sender's load since its last report.
     Load {
-        /// Number of requests.
+        /// The number of requests.
         asked: u64,
-        /// The load of each lane.
         loads: Vec<LaneLoad>,
     },
 }
 
-/// The move of a range from one lane to another.
+/// A range move from one lane to another.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RangeMove {
-    /// The operation.
     pub op: ClaimId,
-    /// The keys.
     pub range: KeyRange,
-    /// The old owner.
     pub from: LaneId,
-    /// The new owner.
     pub to: LaneId,
 }
 
 impl Message {
-    /// Keys that have left their shard must arrive, also after the end of the epoch.
+    /// Keys that have left their shard must arrive even after the epoch ends.
     pub fn is_of_epoch(&self) -> bool {
         matches!(self, Message::Settle { .. } | Message::Settled)
     }

@@ -1,4 +1,4 @@
-//! What the cores of the old and the new owner do for a move.
+//! The steps of a range move on the old and new owners' cores.
 
 use super::{Message, RangeMove};
 use crate::engine::lanes::state::MoveRole;
@@ -7,14 +7,14 @@ use crate::keys::CoreId;
 use crate::shard::Moving;
 
 impl Core {
-    /// A range is latched and will move: reports when all writes in it are committed.
+    /// Reports to the coordinator once all writes in a latched range are committed.
     pub fn settle(&mut self, range_move: &RangeMove) {
         let at = self.lane(range_move.from).shard.highest();
         self.waiting.push(at, Then::Settled);
     }
 
-    /// A new range map is in effect on this core. If it belongs to a move, the keys of the range
-    /// are sent from now on.
+    /// Called when a new range map takes effect on this core. If it belongs to a move, starts
+    /// sending the keys.
     pub fn map_changed(&mut self, range_move: Option<RangeMove>, fx: &mut Effects) {
         self.own_ranges();
         if let Some(range_move) = range_move {
@@ -24,7 +24,8 @@ impl Core {
             }
             if self.core_of(range_move.to) == self.id {
                 let state = self.lane(range_move.to);
-                // The last piece may have arrived before the map. The move ends when both are here.
+                // The last chunk may have arrived before the map. The move finishes when both are
+                // here.
                 if state.arrived.take() == Some(range_move.op) {
                     self.send(CoreId(0), Message::Arrived { op: range_move.op }, fx);
                 } else {
@@ -35,7 +36,7 @@ impl Core {
         self.release_awaiting_map();
     }
 
-    /// Tells each shard of this core which keys it owns by the range map.
+    /// Updates each local shard's owned ranges from the range map.
     fn own_ranges(&mut self) {
         for state in &mut self.lanes {
             let lane = state.lane();
@@ -43,7 +44,8 @@ impl Core {
         }
     }
 
-    /// Sends the next piece, of about `piece_bytes`, of each range that moves away from this core.
+    /// Sends the next chunk, of about `piece_bytes`, of each range that is moving away from this
+    /// core.
     pub fn send_pieces(&mut self, piece_bytes: usize, fx: &mut Effects) {
         for lane_index in 0..self.lanes.len() {
             let state = &mut self.lanes[lane_index];
@@ -60,7 +62,8 @@ impl Core {
         }
     }
 
-    /// Installs a piece of a range. After the last piece, returns the messages that waited for it.
+    /// Imports a chunk of a range. After the last one, returns the messages that were waiting for
+    /// it.
     pub fn receive_piece(
         &mut self,
         range_move: RangeMove,

@@ -1,17 +1,17 @@
-//! The latches of an operation over several shards, and the records that it logs (R9). Used on the
-//! core that directs the operation.
+//! A cross-shard operation's latches and logged records (R9), tracked on the core that directs it.
 //!
 //! ```text
 //! in each shard, in ascending key order   latch the keys, and read what the operation needs
 //! in one lane                             take a revision, and log one record
-//! in each shard                           install the record, and release the latches
+//! in each shard                           apply the record, and release the latches
 //! ```
 //!
-//! The core of the lane that logs the record directs the operation. So the revision is taken in the
+//! The directing core is the one whose lane logs the record, so the revision is taken in the same
 //! turn that appends the record (R3).
 //!
-//! A large revision is logged in parts, and applied one part per turn (R16). That begins when all its parts and all earlier
-//! revisions are committed. So applying never waits for a quorum, and a checkpoint can wait for it.
+//! A large revision is logged in parts and applied one part per turn (R16). Applying starts only
+//! when all its parts and all earlier revisions are committed, so it never waits for a quorum, and
+//! a checkpoint can safely wait for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::redo::{Chunk, Chunks, Part, Write};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
-/// A claim on the shard of `lane`, and what to read there when it is held.
+/// A claim on the shard of `lane`, and what to read once it is granted.
 pub struct ClaimStep {
     pub lane: LaneId,
     pub claim: Claim,
@@ -38,26 +38,26 @@ impl ClaimStep {
     }
 }
 
-/// See the module's documentation.
+/// The progress of one cross-shard operation.
 pub struct Claims {
     pub op: ClaimId,
-    /// Claims that must still be made, in this order.
+    /// The remaining claims, in order.
     steps: std::vec::IntoIter<ClaimStep>,
-    /// Lanes whose shards hold latches for the operation, or were asked for some.
+    /// Lanes in whose shards the operation holds or has requested latches.
     lanes: BTreeSet<LaneId>,
-    /// Set when the records of the operation are logged.
+    /// Set once the operation's records are logged.
     logged: Option<LoggedRecords>,
 }
 
-/// Records of an operation that are logged, but not installed in all shards.
+/// An operation's records that are logged but not yet applied in all shards.
 struct LoggedRecords {
     lane: LaneId,
-    /// The revisions of the first and the last record. The lane has taken no revision between them
-    /// for another operation.
+    /// The revisions of the first and last record. The lane took none in between for another
+    /// operation.
     revisions: (Revision, Revision),
-    /// How many shards have not installed the records yet.
+    /// The number of shards that have not applied the records yet.
     installs: usize,
-    /// Only if a revision is large: the records that were not sent to the shards yet.
+    /// For a large revision, the records not yet sent to the shards.
     unapplied: Option<VecDeque<LoggedChunk>>,
 }
 
@@ -76,13 +76,12 @@ impl LoggedChunk {
 }
 
 impl Claims {
-    /// A new operation that will make these claims.
     pub fn new(core: &mut Core, steps: Vec<ClaimStep>) -> Claims {
         let op = ClaimId { core: core.id, number: core.new_operation() };
         Claims { op, steps: steps.into_iter(), lanes: BTreeSet::new(), logged: None }
     }
 
-    /// Further claims for an operation that holds all earlier ones.
+    /// Sets the next claims, once all earlier ones are granted.
     pub fn add(&mut self, steps: Vec<ClaimStep>) {
         self.steps = steps.into_iter();
     }
@@ -92,7 +91,7 @@ impl Claims {
         *self.lanes.first().expect("at least one shard")
     }
 
-    /// Makes the next claim. Returns false if all are held.
+    /// Issues the next claim. Returns false if all are granted.
     pub fn claim_next(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         let Some(ClaimStep { lane, claim, want }) = self.steps.next() else { return false };
         let kind = if self.lanes.is_empty() { ClaimKind::First } else { ClaimKind::Later };
@@ -102,8 +101,8 @@ impl Claims {
         true
     }
 
-    /// Logs the writes of revisions that `lane` has just taken, in ascending order, and begins to apply them. If one is
-    /// large, [`Claims::proceed`] must be called in each turn.
+    /// Logs the writes for the ascending revisions that `lane` has just taken, and starts applying
+    /// them. If one is large, [`Claims::proceed`] must be called every turn.
     pub fn log(
         &mut self,
         core: &mut Core,
@@ -137,8 +136,8 @@ impl Claims {
         self.logged = Some(LoggedRecords { lane, revisions, installs: 0, unapplied });
     }
 
-    /// Sends the next part of a large revision to its shards, if they have applied the previous one. Returns true when all
-    /// parts are applied: then the operation must end.
+    /// Sends the next part of a large revision once the shards have applied the previous one.
+    /// Returns true when all parts are applied; the caller must then finish the operation.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         let Some(LoggedRecords { lane, revisions, installs: 0, unapplied: Some(unapplied) }) =
             &mut self.logged
@@ -150,7 +149,8 @@ impl Claims {
             return false;
         }
         let Some(next) = unapplied.pop_front() else {
-            // Not in the turn that applies the last part: W would rise before that turn's events are queued (R11).
+            // Not in the turn that applies the last part: W would advance before that turn's events
+            // are queued (R11).
             core.lane(*lane).proposals.installed(first, last);
             return true;
         };
@@ -159,7 +159,7 @@ impl Claims {
         false
     }
 
-    /// Sends the records that the operation has just logged to the shards.
+    /// Sends newly logged records to the shards.
     pub fn install(
         &mut self,
         core: &mut Core,
@@ -174,8 +174,9 @@ impl Claims {
         self.send(core, records, fx);
     }
 
-    /// Sends records to all shards whose keys they change. The end of a lease goes to all shards, because every core has a
-    /// list of all leases. So does the last part of a large revision, for the watchers.
+    /// Sends records to the shards whose keys they change. A lease revocation goes to all shards,
+    /// because every core tracks all leases. So does the last part of a large revision, for the
+    /// watchers.
     fn send(&mut self, core: &mut Core, records: Vec<Installing>, fx: &mut Effects) {
         let mut per_lane: BTreeMap<LaneId, Vec<Installing>> = BTreeMap::new();
         for Installing { at, writes, ends, part } in records {
@@ -197,10 +198,11 @@ impl Claims {
         }
     }
 
-    /// A shard has installed the records. Returns whether all shards have: then the operation must
-    /// end. For a large revision, [`Claims::proceed`] tells that.
+    /// Counts a shard that has applied the records. Returns true when all have; the caller must
+    /// then finish the operation. For a large revision, [`Claims::proceed`] reports completion
+    /// instead.
     pub fn installed(&mut self, core: &mut Core) -> bool {
-        let logged = self.logged.as_mut().expect("records are logged before they are installed");
+        let logged = self.logged.as_mut().expect("records are logged before they are applied");
         logged.installs -= 1;
         if logged.installs > 0 {
             return false;
@@ -214,7 +216,7 @@ impl Claims {
         true
     }
 
-    /// Releases all latches. The operation has ended.
+    /// Finishes the operation by releasing all its latches.
     pub fn release(self, core: &mut Core, fx: &mut Effects) {
         for lane in self.lanes {
             core.send(core.core_of(lane), Message::Release { op: self.op, lane }, fx);

@@ -1,4 +1,4 @@
-//! On the core of a shard: the latches that operations hold there, and what they read and install (R9).
+//! The shard's side of cross-shard operations: grants latches, reads, and applies records (R9).
 
 use std::sync::Arc;
 
@@ -13,13 +13,12 @@ use crate::keys::{LaneId, LeaseId};
 use crate::route::latch::{ClaimKind, Granted};
 use crate::route::{Claim, ClaimId};
 
-/// A shard returns no further leases when those before have this many keys there. The keys of one
-/// lease should be deleted together, so the last lease can exceed it. Small in tests, so that some
-/// leases must wait for the next operation.
+/// Soft limit on the keys per shard in one batch of lease revocations. A lease's keys should be
+/// deleted together, so a batch stops after the lease that reaches it. Small in tests, so that some
+/// leases wait for the next operation.
 const KEYS_MAX: usize = if cfg!(any(test, feature = "sim")) { 2 } else { 512 };
 
 impl Core {
-    /// Handles a claim on a shard of this core.
     pub fn claim(
         &mut self,
         op: ClaimId,
@@ -42,8 +41,7 @@ impl Core {
         }
     }
 
-    /// A claim on a shard of this core is held: reads what the operation wants, and sends it to the
-    /// operation's core.
+    /// Reads what a granted claim wants and sends it to the operation's core.
     fn grant(&mut self, op: ClaimId, lane: LaneId, claim: &Claim, want: Want, fx: &mut Effects) {
         let index = self.lane_index(lane);
         let result = if self.locate(index, &claim.ranges) != KeyLocation::Here {
@@ -56,7 +54,7 @@ impl Core {
                     let whole = self.unless_corrupt(|core| {
                         let (shard, control) = (&core.lanes[index].shard, &core.control);
                         let context = Core::context(control, &core.order, shard.highest());
-                        // Nothing is copied, because there is no other reference.
+                        // This is the only reference, so nothing is copied.
                         let reads = Arc::make_mut(&mut reads);
                         shard.read_for_txn(reads, &claim.ranges, context);
                         reads.state.highest = reads.state.highest.max(control.newest_lease_end());
@@ -68,9 +66,9 @@ impl Core {
         self.send(op.core, Message::Claimed { op, result }, fx);
     }
 
-    /// The keys of `leases` in a shard of this core; of each lease only the first ones, if it has very many. If `claim`
-    /// has ranges, only the keys in these. Otherwise the result has fewer leases than `leases` if the first ones have
-    /// [`KEYS_MAX`] keys or more.
+    /// Lists the keys of `leases` in a local shard, truncating leases that have very many. If
+    /// `claim` has ranges, lists only keys within them. Otherwise, stops after the lease that
+    /// reaches [`KEYS_MAX`].
     fn keys_of(&self, index: usize, leases: &[LeaseId], claim: &Claim) -> Vec<Vec<Bytes>> {
         let ranges = &claim.ranges;
         let held = |key: &[u8]| ranges.is_empty() || ranges.iter().any(|r| r.contains(key));
@@ -82,7 +80,7 @@ impl Core {
             if count >= KEYS_MAX && ranges.is_empty() {
                 break;
             }
-            // Other keys belong to claims that are not held yet: they can still be deleted, or
+            // Other keys belong to claims that are not granted yet, so they can still be deleted or
             // attached to another lease.
             let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
             let keys_max = lease_end::first_keys(keys()).unwrap_or(usize::MAX);
@@ -93,15 +91,15 @@ impl Core {
         found
     }
 
-    /// Releases the latches of an operation on a shard of this core. Evaluates the writes, and
-    /// grants the claims, that waited for them.
+    /// Releases an operation's latches on a local shard, then resumes the writes and claims that
+    /// were waiting for them.
     pub fn release_latches(&mut self, op: ClaimId, lane: LaneId, fx: &mut Effects) {
         let index = self.lane_index(lane);
         self.lanes[index].latches.release(op);
         while let Some((_, waiting)) = self.lanes[index].latches.next_granted() {
             match waiting {
                 Waiting::Ask(origin, request) => {
-                    // Meanwhile its keys may have moved to another shard, and may even be moving
+                    // Its keys may have moved to another shard meanwhile, and may even be moving
                     // back.
                     let ranges = ranges_of(&request);
                     let here = self.keep_if_here(index, origin, request, &ranges, fx);
@@ -114,7 +112,7 @@ impl Core {
         }
     }
 
-    /// Installs a record of an operation in a shard of this core.
+    /// Applies an operation's record to a local shard.
     pub fn install(&mut self, lane: LaneId, record: &Installing) {
         let index = self.lane_index(lane);
         self.lanes[index].shard.install(record.at, record.part, &record.writes, &mut self.outgoing);
@@ -123,7 +121,7 @@ impl Core {
         }
     }
 
-    /// Reports that a shard of this core has installed the records of an operation.
+    /// Reports that a local shard has applied an operation's records.
     pub fn report_installed(&mut self, op: ClaimId) {
         self.send_after_events(op.core, Message::Installed { op });
     }

@@ -1,19 +1,19 @@
-//! Operations that change several shards: transactions, and the end of leases (R9).
+//! Operations that write to several shards: transactions and lease revocations (R9).
 //!
 //! ```text
 //! client's core     CrossShard ─▶ core of the lowest lane whose shard has keys: it directs the operation
-//! directing core    Claim ─▶ each shard, in ascending key order; it answers with what the operation reads there
+//! directing core    Claim ─▶ each shard, in ascending key order; it replies with what the operation reads there
 //! directing core    evaluates the transaction, takes a revision, logs one record in one lane (R3)
-//! directing core    Install ─▶ each shard that the record changes; it answers when it has queued the events
-//! directing core    Release ─▶ each shard: what waits for the latches goes on
+//! directing core    Install ─▶ each shard that the record changes; it replies when it has queued the events
+//! directing core    Release ─▶ each shard: requests waiting for the latches resume
 //! ```
 //!
-//! The order by key prevents deadlocks, also while ranges move.
+//! Latching in key order prevents deadlocks, even while ranges move.
 //!
 //! ```text
-//! transactions   on the directing core: transactions over several shards, and large deletions
-//! claims         on the directing core: the latches and records of an operation
-//! latches        on the core of a shard
+//! transactions   on the directing core: cross-shard transactions and large deletions
+//! claims         on the directing core: an operation's latches and records
+//! latches        on each shard's core: grants claims and applies records
 //! ```
 
 pub mod claims;
@@ -32,74 +32,73 @@ use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 use crate::txn::reads::TxnReads;
 
-/// The steps of operations. All of them belong to an epoch.
+/// Cross-shard operation messages. All are valid only within their epoch.
 #[derive(Debug)]
 pub enum Message {
-    /// A transaction over several shards, for the core of the lane that logs it.
+    /// A cross-shard transaction, sent to the core whose lane logs it.
     CrossShard { origin: Origin, request: Request },
     /// Claims latches on the shard of `lane`.
     Claim {
         op: ClaimId,
         lane: LaneId,
         claim: Claim,
-        /// Whether this is the first claim of the operation.
+        /// Whether this is the operation's first claim.
         kind: ClaimKind,
         want: Want,
     },
-    /// The answer to [`Message::Claim`].
+    /// The reply to [`Message::Claim`].
     Claimed { op: ClaimId, result: ClaimResult },
-    /// Installs logged records in the shard of `lane`.
+    /// Applies logged records to the shard of `lane`.
     Install {
         /// The operation that logged the records.
         op: ClaimId,
         lane: LaneId,
-        /// The part of each record that belongs to this shard.
+        /// This shard's share of each record.
         records: Vec<Installing>,
     },
-    /// A shard has installed the records of an operation.
+    /// A shard has applied an operation's records.
     Installed { op: ClaimId },
-    /// Releases all latches of an operation on the shard of `lane`.
+    /// Releases all of an operation's latches on the shard of `lane`.
     Release { op: ClaimId, lane: LaneId },
 }
 
-/// What an operation needs when its claim is granted.
+/// What an operation wants returned when its claim is granted.
 #[derive(Clone, Debug)]
 pub enum Want {
     /// Only the latches.
     Latches,
-    /// What a transaction reads. The shard adds its part.
+    /// A transaction's reads, to which the shard adds its part.
     Reads(Arc<TxnReads>),
     /// The keys of these leases, in the same order.
     KeysOf(Arc<[LeaseId]>),
 }
 
-/// The answer to a claim.
+/// The reply to a claim.
 #[derive(Debug)]
 pub enum ClaimResult {
     /// For [`Want::Latches`].
     Latches,
     /// For [`Want::Reads`].
     Reads(Arc<TxnReads>),
-    /// For [`Want::KeysOf`]: the keys of each lease. If there are many keys, only those of the
-    /// first leases.
+    /// For [`Want::KeysOf`]: each lease's keys. Covers only the first leases if there are many
+    /// keys.
     Keys(Vec<Vec<Bytes>>),
-    /// A damaged block of the checkpoint had to be read.
+    /// The read hit a corrupt checkpoint block.
     Corrupt,
-    /// Another shard owns some of the keys, by the range map of this version. The operation must
-    /// release its latches and start again.
+    /// Another shard owns some of the keys as of this range map version. The operation must release
+    /// its latches and restart.
     WrongOwner(u64),
 }
 
-/// A logged record, or the part of it that one shard installs.
+/// A logged record, or one shard's share of it.
 #[derive(Debug)]
 pub struct Installing {
-    /// Its revision.
     pub at: Revision,
     /// The changes with their sub-revisions.
     pub writes: Vec<(u32, Write)>,
-    /// The lease that ends with the record.
+    /// The lease that the record revokes.
     pub ends: Option<LeaseId>,
-    /// The place of the record in a large revision.
+    /// The record's position within a large revision.
     pub part: Option<Part>,
 }
 

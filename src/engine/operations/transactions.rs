@@ -1,5 +1,5 @@
-//! Transactions over several shards (R9), and those that delete too many keys for one turn (R16); see [`claims`](super::claims) and
-//! [`reads`](crate::txn::reads).
+//! Cross-shard transactions (R9), and transactions that delete too many keys for one turn (R16);
+//! see [`claims`](super::claims) and [`reads`](crate::txn::reads).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use crate::txn::{self, Footprint};
 #[derive(Default)]
 pub struct CrossShardTransactions {
     running: BTreeMap<ClaimId, CrossShardTransaction>,
-    /// Transactions for which a shard has more keys to list. One of them continues in each turn.
+    /// Transactions for which a shard has more keys to list. One of them advances per turn.
     listing: VecDeque<ClaimId>,
-    /// Transactions whose records are logged, but not applied.
+    /// Transactions whose records are logged but not yet applied.
     logged: BTreeSet<ClaimId>,
 }
 
@@ -29,15 +29,15 @@ struct CrossShardTransaction {
     claims: Claims,
     /// The claims, with their lanes, in ascending key order.
     parts: Vec<(LaneId, Claim)>,
-    /// The parts whose shards must still be asked. When they have evaluated all compares, they are
-    /// asked again for rows.
+    /// The parts still to be queried. A first pass evaluates the compares, and a second one reads
+    /// the rows.
     left: std::vec::IntoIter<(LaneId, Claim)>,
-    /// The lane whose shard was asked last.
+    /// The most recently queried lane.
     asked: LaneId,
     origin: Origin,
-    /// The original request. If keys have moved, the transaction begins again with it.
+    /// The original request, for restarting the transaction if keys have moved.
     request: Request,
-    /// What the shards have read so far. While a shard is asked, it has this.
+    /// What the shards have read so far. Handed to each shard while it is being queried.
     reads: Arc<TxnReads>,
 }
 
@@ -55,15 +55,16 @@ impl CrossShardTransactions {
         self.running.is_empty()
     }
 
-    /// The epoch has ended: forgets all transactions.
+    /// Drops all transactions when the epoch ends.
     pub fn leave(&mut self) {
         *self = CrossShardTransactions::default();
     }
 
-    /// Begins a transaction. If this core's range map says that a lane of another core must log it,
-    /// that core gets it.
+    /// Starts a transaction, or forwards it if the range map says that another core's lane must log
+    /// it.
     pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
-        // Imports take no latches. If the last one came before this transaction was evaluated, it would have read old keys.
+        // Imports take no latches, so this transaction would have read stale keys if the last
+        // import arrived before it was evaluated.
         if core.control.alarms.follows()
             && let Some(error) = core.control.alarms.refuse(&request)
         {
@@ -89,10 +90,10 @@ impl CrossShardTransactions {
         let asked = lowest;
         let running = CrossShardTransaction { claims, parts, left, asked, origin, request, reads };
         self.running.insert(op, running);
-        self.ask_next(core, op, fx);
+        self.query_next(core, op, fx);
     }
 
-    /// A shard has granted a claim, or no longer owns the keys.
+    /// Handles a shard's reply to a claim.
     pub fn claimed(&mut self, core: &mut Core, op: ClaimId, result: ClaimResult, fx: &mut Effects) {
         let running = self.running.get_mut(&op).expect("a running operation");
         match result {
@@ -107,7 +108,7 @@ impl CrossShardTransactions {
                 }
             }
             ClaimResult::WrongOwner(version) => {
-                // Keys have moved. Begins again with this range map or a newer one.
+                // Keys have moved. Restart with this range map or a newer one.
                 let (origin, request) = self.end(core, op, fx);
                 return core.when_map(version, Message::CrossShard { origin, request });
             }
@@ -116,14 +117,14 @@ impl CrossShardTransactions {
                 unreachable!("a transaction reads rows")
             }
         }
-        self.ask_next(core, op, fx);
+        self.query_next(core, op, fx);
     }
 
-    /// Does the next step of large deletions.
+    /// Advances large deletions by one step.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some(op) = self.listing.pop_front() {
             let running = self.running.get_mut(&op).expect("a running operation");
-            // The keys are latched already.
+            // The keys are already latched.
             running.ask(core, running.asked, Claim::default(), fx);
             core.want_turn_if(!self.listing.is_empty());
         }
@@ -135,7 +136,8 @@ impl CrossShardTransactions {
         }
     }
 
-    /// A shard has installed the record of a transaction. When all shards have, it ends.
+    /// Counts a shard that has applied a transaction's record, and finishes the transaction after
+    /// the last one.
     pub fn installed(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let running = self.running.get_mut(&op).expect("a running operation");
         if running.claims.installed(core) {
@@ -143,9 +145,9 @@ impl CrossShardTransactions {
         }
     }
 
-    /// Makes the next claim, which also asks the shard for what the transaction reads there. If no
-    /// shard must be asked any more, executes the transaction.
-    fn ask_next(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+    /// Issues the next claim, which also fetches what the transaction reads in that shard. Executes
+    /// the transaction once no shard remains.
+    fn query_next(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let running = self.running.get_mut(&op).expect("a running operation");
         if running.left.as_slice().is_empty() && Arc::make_mut(&mut running.reads).choose_branches()
         {
@@ -157,7 +159,7 @@ impl CrossShardTransactions {
         running.ask(core, lane, claim, fx);
     }
 
-    /// Removes a transaction and releases all its latches. Returns its request.
+    /// Removes a transaction, releases its latches, and returns its request.
     fn end(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) -> (Origin, Request) {
         let ended = self.running.remove(&op).expect("a running operation");
         self.logged.remove(&op);
@@ -165,7 +167,7 @@ impl CrossShardTransactions {
         (ended.origin, ended.request)
     }
 
-    /// Ends a transaction before it was evaluated.
+    /// Fails a transaction before it is evaluated.
     fn refuse(&mut self, core: &mut Core, op: ClaimId, error: Error, fx: &mut Effects) {
         let (origin, _) = self.end(core, op, fx);
         core.respond(origin, Err(error), fx);
@@ -211,8 +213,8 @@ impl CrossShardTransactions {
     }
 }
 
-/// The claims for a footprint, each with its lane, in ascending key order and without overlaps.
-/// Consecutive ranges of one lane are in one claim. The first claim also has the leases.
+/// Splits a footprint into non-overlapping claims in ascending key order, each with its lane.
+/// Consecutive ranges in one lane share a claim. The first claim also covers the leases.
 fn parts_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
     let past = footprint.past.iter().map(|(range, _)| range);
     let mut keys = KeySet::default();

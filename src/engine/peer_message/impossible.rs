@@ -1,27 +1,29 @@
-//! Checks messages of other members before the engine gets them: a member with a bug must not end the others. What only
-//! the state of a lane can tell is checked there (`lane::doubt`). Nobody can check whether a possible value is the right one.
+//! Validates peer messages before the engine sees them, so that a buggy member cannot crash the
+//! others. Checks that need a lane's state are in `lane::doubt`. A plausible but wrong value cannot
+//! be detected.
 
 use super::{Frontier, PeerMessage};
 use crate::keys::LaneId;
 use crate::lane::{Cut, RaftMessage};
 use crate::redo::{Control, Malformed, Reader, Record, Seen};
 
-/// No term, index, version or revision gets as high. So the engine can calculate with them.
+/// An upper bound on terms, indexes, versions and revisions, so that arithmetic on them cannot
+/// overflow.
 const NUMBER_MAX: u64 = 1 << 60;
 
-/// Why no member can mean a message.
+/// Why a peer message is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the texts say it")]
 pub enum Impossible {
-    #[error("a message about lane {0}, which no member has")]
+    #[error("a message for nonexistent lane {0}")]
     Lane(u16),
-    #[error("a list for another number of lanes")]
+    #[error("a list with the wrong number of lanes")]
     Lanes,
-    #[error("the number {0}, which nothing reaches")]
+    #[error("the number {0}, which is out of range")]
     Number(u64),
     #[error("entry {index} of term {term}")]
     Term { index: u64, term: u64 },
-    #[error("entry {commit} is committed, and the receiver has entry {matched} as its last one")]
+    #[error("entry {commit} is committed, but the receiver's last entry is {matched}")]
     Commit { commit: u64, matched: u64 },
     #[error("entry {index} of lane {lane} cannot be read: {source}")]
     Entry { lane: u16, index: u64, source: Malformed },
@@ -30,10 +32,8 @@ pub enum Impossible {
 }
 
 impl PeerMessage {
-    /// Checks a message of another member. All members have the same number of lanes.
-    ///
-    /// # Errors
-    /// [`Impossible`]: the engine must not get the message.
+    /// Validates a peer message, which must not reach the engine if this fails. All members have
+    /// the same number of lanes.
     pub fn check(&self, lanes: u16) -> Result<(), Impossible> {
         if let PeerMessage::Raft(lane, _)
         | PeerMessage::AskEntries { lane, .. }
@@ -60,7 +60,8 @@ impl PeerMessage {
                 if [commits, replicated].iter().any(|it| it.len() != usize::from(lanes)) {
                     return Err(Impossible::Lanes);
                 }
-                // A leader without followers that need entries sends the highest number in `replicated`.
+                // `replicated` is not checked: a leader sends `u64::MAX` if no follower needs
+                // entries.
                 numbers([epoch, &(at.0 as u64)])?;
                 numbers(&**commits)
             }
@@ -68,7 +69,7 @@ impl PeerMessage {
             PeerMessage::Answered { answer: Ok(answer), .. } => {
                 numbers([&(answer.revision.0 as u64)])
             }
-            // A request is checked as that of a client, where it is decoded.
+            // A forwarded request is validated like a client's, when it is decoded.
             PeerMessage::Forward { .. }
             | PeerMessage::Answered { .. }
             | PeerMessage::Disk { .. }
@@ -84,7 +85,8 @@ fn numbers<'a>(all: impl IntoIterator<Item = &'a u64>) -> Result<(), Impossible>
     wrong.map_or(Ok(()), |number| Err(Impossible::Number(*number)))
 }
 
-/// Only the position before the first entry has the term 0. raft-rs takes an entry of this term for one that it has.
+/// Only the position before the first entry has term 0. raft-rs would mistake an entry with that
+/// term for one that it already has.
 fn check_cut(Cut { index, term }: Cut) -> Result<(), Impossible> {
     numbers([&index, &term])?;
     if (index == 0) == (term == 0) { Ok(()) } else { Err(Impossible::Term { index, term }) }
@@ -97,7 +99,7 @@ fn check_raft(lane: LaneId, lanes: u16, message: &RaftMessage) -> Result<(), Imp
     if matches!(msg_type, MsgAppend | MsgHeartbeat) {
         check_cut(Cut { index, term: log_term })?;
     }
-    // A heartbeat names the last entry that the receiver has acknowledged, or none.
+    // A heartbeat carries the last entry that the receiver has acknowledged, if any.
     if msg_type == MsgHeartbeat && index > 0 && commit > index {
         return Err(Impossible::Commit { commit, matched: index });
     }
@@ -105,7 +107,6 @@ fn check_raft(lane: LaneId, lanes: u16, message: &RaftMessage) -> Result<(), Imp
     entries.try_for_each(|it| entry(lane, lanes, (it.index, it.term), &it.data))
 }
 
-/// Checks an entry and its records.
 fn entry(
     lane: LaneId,
     lanes: u16,
@@ -148,7 +149,7 @@ mod tests {
         PeerMessage::Frontier(Frontier { epoch: 3, at: Revision(at), commits, replicated })
     }
 
-    /// A message that appends an entry with this record to a lane.
+    /// Builds a message that appends an entry with `record` to a lane.
     fn append(lane: u16, term: u64, record: &Record) -> PeerMessage {
         let mut data = Vec::new();
         redo::encode(&mut data, record, Release::OWN);
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_no_member_can_mean_are_refused() {
+    fn invalid_peer_messages_are_rejected() {
         let map = |owner| {
             let ranges = vec![("".into(), LaneId(0)), ("m".into(), LaneId(owner))];
             let control = Control::Map { version: 2, ranges };
@@ -176,7 +177,7 @@ mod tests {
         let epoch =
             |lanes| Record::Epoch { epoch: 3, cut: Revision(4), barriers: vec![(1, 1); lanes] };
         let no_op = Record::NoOp { epoch: 3 };
-        let nobody = Record::Members(Configuration { version: 2, ..Configuration::default() });
+        let no_members = Record::Members(Configuration { version: 2, ..Configuration::default() });
         let unreadable = || {
             let source = Malformed::At { offset_bytes: 4 };
             Err(Impossible::Entry { lane: 0, index: 8, source })
@@ -195,7 +196,7 @@ mod tests {
             (append(0, 1, &map(1)), Ok(())),
             (append(0, 1, &map(2)), Err(Impossible::Lanes)),
             (append(1, 1, &map(1)), Err(Impossible::Control { lane: 1, index: 8 })),
-            (append(0, 1, &nobody), unreadable()),
+            (append(0, 1, &no_members), unreadable()),
             (heartbeat(5, 5), Ok(())),
             (heartbeat(0, 5), Ok(())),
             (heartbeat(5, 6), Err(Impossible::Commit { commit: 6, matched: 5 })),

@@ -1,7 +1,7 @@
-//! On the core of lane 0: operations over all shards.
+//! Operations over all shards, run by the coordinator.
 //!
-//! While a range moves, some of its keys are in no shard, so these operations and range moves
-//! exclude each other; see [`Coordinator`](crate::engine::coordinator::Coordinator).
+//! While a range is moving, some of its keys are in no shard, so these operations and range moves
+//! are mutually exclusive; see [`Coordinator`](crate::engine::coordinator::Coordinator).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,76 +16,75 @@ use crate::mvcc::{Digest, Position};
 use crate::request::{Answer, Error, Import, Reply};
 use crate::txn::Refusal;
 
-/// An operation over all shards. It may have to wait for the end of a move.
+/// An operation over all shards. It may have to wait for a move to finish.
 #[derive(Debug)]
 pub enum ShardsOperation {
-    /// End the leases that wait for their end.
+    /// Revoke the queued leases.
     EndLeases,
-    /// Write revisions of another cluster.
+    /// Import revisions from the source cluster.
     Import { import: Box<Import>, origin: Origin },
-    /// Return the remaining time of a lease and its keys.
+    /// Return a lease's remaining TTL and its keys.
     KeysOf { lease: LeaseId, granted_s: i64, ttl_s: i64, origin: Origin },
-    /// Return whether leases have any of some keys.
+    /// Check whether any of the leases has a forbidden key.
     Search { search: Arc<LeasedSearch>, origin: Origin },
-    /// Compute the digest at revision `at`. `kept_at` is the same revision, or that of the last
-    /// compaction if no key has a value at `at`; see [`HashWalk::new`](crate::mvcc::HashWalk::new).
+    /// Compute the digest at revision `at`. `kept_at` equals `at`, or the compaction revision if no
+    /// key is live at `at`; see [`HashWalk::new`](crate::mvcc::HashWalk::new).
     Hash { at: Revision, kept_at: Revision, origin: Origin },
 }
 
-/// The operations that run or wait.
+/// The running and queued operations.
 #[derive(Default)]
 pub struct ShardsOperations {
     pub running: usize,
-    /// Those that wait until a move has ended.
+    /// Operations waiting for a move to finish.
     pub waiting: VecDeque<ShardsOperation>,
-    /// The running ones that only read.
+    /// The running read-only operations.
     reads: BTreeMap<u64, ShardsRead>,
 }
 
 /// A read of all shards in progress.
 struct ShardsRead {
     operation: ShardsOperation,
-    /// The revision at which the answer is exact.
+    /// The revision at which the result is exact.
     at: Revision,
     missing: u16,
     keys: Vec<Bytes>,
     found: bool,
     records: Vec<(Position, Bytes)>,
     compacted: Revision,
-    /// Per core the position before which its records have arrived.
+    /// For each core, the position before which all its records have arrived.
     reached: Vec<Position>,
     digest: Digest,
-    /// Whether any key has a value at the revision of the digest.
+    /// Whether any key is live at the digest's revision.
     live: bool,
-    /// Whether a damaged block had to be read.
+    /// Whether the read hit a corrupt block.
     corrupt: bool,
     /// Whether another core has applied a newer compaction. On a follower, it can do so before this
-    /// core.
+    /// core does.
     overtaken: bool,
 }
 
-/// Whether an operation has ended. Then a range that waits for that may move.
+/// Whether an operation has finished, which may unblock a range move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OperationProgress {
-    /// The operation waits for a shard or for the log.
+    /// The operation is waiting for a shard or the log.
     Waits,
     Ended,
 }
 
 impl ShardsOperations {
-    /// Whether a digest is being computed.
     pub fn has_digest(&self) -> bool {
         self.reads.values().any(|read| matches!(read.operation, ShardsOperation::Hash { .. }))
     }
 
-    /// The epoch has ended: forgets the operations that wait, and the end of leases. Reads continue.
+    /// Drops queued operations and lease revocations when the epoch ends. Reads continue.
     pub fn leave(&mut self) {
         self.waiting.clear();
         self.running = self.reads.len();
     }
 
-    /// The digest that a client wants at a revision, or at the current one for 0. `None` if the
-    /// client has its answer already.
+    /// Returns the digest operation for `revision` (0 means current), or `None` if the client was
+    /// replied to directly.
     pub fn hash(core: &mut Core, origin: Origin, revision: i64) -> Option<ShardsOperation> {
         let watermark = core.order.watermark();
         let compact_revision = core.control.compacted.0;
@@ -107,7 +106,7 @@ impl ShardsOperations {
         None
     }
 
-    /// Begins an operation that only reads.
+    /// Starts a read-only operation.
     pub fn begin_read(
         &mut self,
         core: &mut Core,
@@ -122,7 +121,7 @@ impl ShardsOperations {
                 return self.begin_digest(core, *at, *kept_at, *origin, fx);
             }
             ShardsOperation::EndLeases | ShardsOperation::Import { .. } => {
-                unreachable!("it does not only read")
+                unreachable!("not a read-only operation")
             }
         };
         self.ask_all(core, operation, watermark, query, fx);
@@ -139,7 +138,7 @@ impl ShardsOperations {
     ) -> OperationProgress {
         let compacted = core.control.compacted;
         if at < compacted {
-            // The revision was compacted while the digest waited.
+            // The revision was compacted while the digest was queued.
             core.answer_state(origin, Err(Error::Refused(Refusal::Compacted)));
             return OperationProgress::Ended;
         }
@@ -175,7 +174,7 @@ impl ShardsOperations {
         core.send_to_all(|| Message::AskAll { op, query: query.clone() }, fx);
     }
 
-    /// Processes the answer of one core.
+    /// Handles one core's reply.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -196,7 +195,7 @@ impl ShardsOperations {
             }
             ShardsReply::Corrupt => read.corrupt = true,
             ShardsReply::Compacted => read.overtaken = true,
-            ShardsReply::Stats(_) => unreachable!("`ShardedReads` takes them"),
+            ShardsReply::Stats(_) => unreachable!("`ShardedReads` handles them"),
         }
         if read.missing > 0 {
             return OperationProgress::Waits;
@@ -209,7 +208,7 @@ impl ShardsOperations {
         }
     }
 
-    /// All cores have answered: continues the digest, or answers the client.
+    /// Continues the digest or responds to the client, once all queried cores have replied.
     fn continue_digest(
         &mut self,
         core: &mut Core,
@@ -240,8 +239,8 @@ impl ShardsOperations {
         }
         let compacted = read.compacted;
         if next.0 <= at {
-            // Ask only the cores that are furthest behind, so that the records of the others do not
-            // accumulate here.
+            // Query only the cores that are furthest behind, so that the others' records do not
+            // pile up here.
             let behind = (0..).map(CoreId).zip(&read.reached).filter(|(_, it)| **it == next);
             let behind: Vec<CoreId> = behind.map(|(core, _)| core).collect();
             read.missing = behind.len() as u16;
@@ -258,19 +257,18 @@ impl ShardsOperations {
         let (hash, compact_revision) = (read.digest.value(), compacted.0);
         self.reads.remove(&op);
         let reply = Reply::Hash { hash, compact_revision, hash_revision: at.0 };
-        // As in etcd, the header has the current revision. The revision of the digest is in the
-        // reply.
+        // As in etcd, the header carries the current revision and the body the digest's.
         let revision = core.order.watermark();
         core.respond(origin, Ok(Answer { revision, reply }), fx);
         OperationProgress::Ended
     }
 
-    /// All cores have answered: answers the client.
+    /// Responds to the client, once all cores have replied.
     fn end_read(&mut self, core: &mut Core, op: u64, fx: &mut Effects) -> OperationProgress {
         let mut read = self.reads.remove(&op).expect("a read in progress");
         match read.operation {
             ShardsOperation::KeysOf { .. } if core.control.compacted > read.at => {
-                // The keys at that revision may be incomplete, so they are read at a newer one.
+                // The keys at that revision may be incomplete, so reread them at a newer one.
                 return self.begin_read(core, read.operation, fx);
             }
             ShardsOperation::KeysOf { granted_s, ttl_s, origin, .. } => {
@@ -286,7 +284,7 @@ impl ShardsOperations {
             ShardsOperation::Hash { .. }
             | ShardsOperation::EndLeases
             | ShardsOperation::Import { .. } => {
-                unreachable!("they end elsewhere")
+                unreachable!("these finish elsewhere")
             }
         }
         OperationProgress::Ended

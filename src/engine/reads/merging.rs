@@ -1,4 +1,4 @@
-//! Merges the parts that several shards have read to one result.
+//! Merges the partial results of several shards.
 
 use bytes::{Buf, BytesMut};
 use cored_proto::etcdserverpb as pb;
@@ -12,21 +12,23 @@ use crate::shard::{HistoryReply, Rows, encode_kvs};
 use crate::txn;
 use crate::watch::Event;
 
-/// What several shards have read for a watcher.
+/// The merged result of a watcher's read.
 pub enum WatcherRead {
-    /// The next part of the history, which is complete before the position.
+    /// The next part of the history, which is complete before the given position.
     History(Vec<Event>, Position),
-    /// The watcher is registered with all shards of its range. These are the events before.
+    /// The watcher is registered with all shards in its range. Contains the events from before
+    /// that.
     Registered(Vec<Event>),
-    /// The watcher was not registered, because there are too many existing events for one answer.
+    /// The watcher was not registered, because the existing events do not fit in one reply.
     TooFar,
-    /// The revision that the watcher needs next is compacted. This is the revision of the last compaction.
+    /// The watcher's next revision is compacted. Contains the compaction revision.
     Compacted(Revision),
-    /// The history that the watcher needs is in a damaged block.
+    /// The history that the watcher needs is in a corrupt block.
     Corrupt,
 }
 
-/// Merges the history of several shards. It is complete as far as all parts are.
+/// Merges the shards' histories. The result is complete up to the earliest position that any part
+/// reached.
 pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead {
     let (mut events, mut next, mut too_far) = (Vec::new(), (Revision::MAX, 0), false);
     for part in parts {
@@ -39,7 +41,7 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
             ShardReadReply::Compacted(at) => return WatcherRead::Compacted(at),
             ShardReadReply::Corrupt => return WatcherRead::Corrupt,
             ShardReadReply::Rows(_) | ShardReadReply::WrongOwner(_) => {
-                unreachable!("no part of a history")
+                unreachable!("not a history reply")
             }
         }
     }
@@ -50,7 +52,7 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
     WatcherRead::History(events, next)
 }
 
-/// Joins the rows of several shards, which are in key order, to one answer.
+/// Joins the shards' rows, which must be in key order, into one reply.
 pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>) -> RangeReply {
     let count = parts.iter().map(|rows| rows.count).sum();
     if request.count_only {

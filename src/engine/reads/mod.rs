@@ -1,16 +1,16 @@
-//! Reads over several shards, at one revision.
+//! Reads that span several shards at one revision.
 //!
 //! ```text
 //! client's core    Read ─▶ the shards that own keys of the range      ranges, histories, new watchers
-//! client's core    merges the parts. Asks again for keys that have moved meanwhile
+//! client's core    merges the parts. Retries for keys that have moved meanwhile
 //!
 //! core 0           AskAll ─▶ all cores                                digests, keys of leases
-//! each core        All ─▶ core 0                                      for a digest: the next records, again and again
+//! each core        All ─▶ core 0                                      for a digest: the next records, repeatedly
 //! ```
 //!
 //! ```text
 //! sharded      ranges, histories, and the status       merging   merges their parts
-//! all_shards   on core 0: questions to all shards      queries   on every core: answers them
+//! all_shards   on core 0: queries to all shards        queries   on every core: serves them
 //! ```
 
 pub mod all_shards;
@@ -31,39 +31,38 @@ use crate::shard::{HistoryReply, Rows, TooLong};
 use crate::watch::WatcherId;
 use queries::{ShardsQuery, ShardsReply};
 
-/// Reads between cores. They are valid in every epoch.
+/// Read messages between cores. Valid in every epoch.
 #[derive(Debug)]
 pub enum Message {
-    /// Reads from one shard, as a part of an operation.
+    /// Reads one shard's part of an operation.
     Read(PartRead),
-    /// The answer to [`Message::Read`].
+    /// The reply to [`Message::Read`].
     ReadReply {
-        /// Operation on the receiving core.
+        /// The operation's ID on the receiver.
         op: u64,
-        /// Part of that operation.
         part: usize,
         found: ShardReadReply,
     },
-    /// A query to all shards of the receiving core.
+    /// A query to all of the receiver's shards.
     AskAll {
-        /// Operation on the sending core.
+        /// The operation's ID on the sender.
         op: u64,
         query: ShardsQuery,
     },
-    /// The answer to [`Message::AskAll`].
+    /// The reply to [`Message::AskAll`].
     All {
-        /// Operation on the receiving core.
+        /// The operation's ID on the receiver.
         op: u64,
         found: ShardsReply,
     },
 }
 
-/// A part of an operation: reads keys of one shard.
+/// One shard's part of a read operation.
 #[derive(Debug)]
 pub struct PartRead {
-    /// Operation on the sending core.
+    /// The operation's ID on the sender.
     pub op: u64,
-    /// Part of that operation.
+    /// The index of this part within the operation.
     pub part: usize,
     pub lane: LaneId,
     pub range: KeyRange,
@@ -73,64 +72,60 @@ pub struct PartRead {
 /// What to read from one shard.
 #[derive(Clone, Debug)]
 pub enum ShardRead {
-    /// Rows of a range at a revision.
+    /// A range's rows at a revision.
     Range {
         /// The client's request, shared by all parts.
         request: Arc<pb::RangeRequest>,
-        /// The revision to read at.
         at: Revision,
-        /// Limits for this part of the answer.
+        /// Limits for this part of the response.
         limits: ReadLimits,
     },
-    /// The events of a range.
+    /// A range's events.
     History {
-        /// First position.
         from: Position,
-        /// Last revision.
+        /// The last revision, inclusive.
         through: Revision,
-        /// Whether events contain the previous version of their key.
+        /// Whether events include the key's previous version.
         previous: bool,
-        /// About how many bytes to return.
+        /// Soft limit on the size of the reply.
         max_bytes: usize,
-        /// The history from this revision on is kept, even if it is compacted.
+        /// Keeps the history from this revision on, even if it is compacted.
         pin: Option<Pin>,
     },
-    /// Registers a watcher: from now on the shard sends it all events. The answer has the existing
-    /// events from revision `from` on.
+    /// Registers a watcher, so that the shard sends it all future events. The reply contains the
+    /// existing events from revision `from` on.
     Register {
-        /// The watcher.
         watcher: WatcherId,
-        /// First revision.
         from: Revision,
-        /// Whether events contain the previous version of their key.
+        /// Whether events include the key's previous version.
         previous: bool,
         /// As for [`ShardRead::History`].
         pin: Option<Pin>,
     },
 }
 
-/// The answer to a [`ShardRead`].
+/// The reply to a [`ShardRead`].
 #[derive(Debug)]
 pub enum ShardReadReply {
-    /// To [`ShardRead::Range`].
+    /// For [`ShardRead::Range`].
     Rows(Result<Rows, TooLong>),
-    /// To [`ShardRead::History`] and [`ShardRead::Register`].
+    /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
-    /// To [`ShardRead::Register`]: there are too many existing events for one answer. The watcher is
+    /// For [`ShardRead::Register`]: the existing events do not fit in one reply, so the watcher was
     /// not registered.
     TooFar,
-    /// The requested revision is compacted. This is the revision of the last compaction.
+    /// The requested revision is compacted. Contains the compaction revision.
     Compacted(Revision),
-    /// A damaged block of the checkpoint had to be read.
+    /// The read hit a corrupt checkpoint block.
     Corrupt,
-    /// Another shard owns the keys, by the range map of this version.
+    /// Another shard owns the keys as of this range map version.
     WrongOwner(u64),
 }
 
 pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Effects) {
     let core = &mut engine.core;
     match message {
-        // The shards still have revisions above W, which will be removed (R6). The read waits for that.
+        // The shards still hold revisions above W. Defer the read until they are removed (R6).
         Message::Read(part) if core.leaves() => engine.follower.read_later(from, part),
         Message::Read(part) => engine.requests.receive_read(core, from, part, fx),
         Message::ReadReply { op, part, found } => {

@@ -1,4 +1,4 @@
-//! On every core: answers the questions of [`all_shards`](super::all_shards) to its shards.
+//! Serves the queries from [`all_shards`](super::all_shards) on each core's shards.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,78 +12,72 @@ use crate::engine::{Core, Effects};
 use crate::keys::{CoreId, LeaseId, Revision};
 use crate::mvcc::{HashWalk, Position};
 
-/// Number of versions that a shard adds to a digest in one step. Small in tests,
-/// so that a digest of their small stores takes several steps.
+/// Versions that a shard adds to a digest per step. Small in tests, so that their small stores take
+/// several steps.
 const DIGEST_STEP: usize = if cfg!(any(test, feature = "sim")) { 8 } else { 64 };
 
 /// A query to all shards.
 #[derive(Clone, Debug)]
 pub enum ShardsQuery {
-    /// Which keys did a lease have at a revision?
+    /// List the keys that a lease had at a revision.
     KeysOf(LeaseId, Revision),
-    /// Do leases have any of these keys?
+    /// Check whether any of the leases has a forbidden key.
     Search(Arc<LeasedSearch>),
-    /// Which records are next in the digest at revision `at`?
+    /// Return the next records of the digest at revision `at`.
     Records {
-        /// The revision of the digest.
         at: Revision,
-        /// Which versions up to `compacted` are included; see `HashWalk::new`.
+        /// Selects which versions up to `compacted` are included; see `HashWalk::new`.
         kept_at: Revision,
         /// The revision of the last compaction.
         compacted: Revision,
     },
-    /// No query: the digest is canceled, and the shards forget their progress.
+    /// Cancel the digest and discard its progress. Has no reply.
     Forget,
-    /// What are the sizes, the counters and the Raft positions?
+    /// Return sizes, counters and Raft indexes.
     Stats,
 }
 
-/// A search for keys that are attached to leases.
+/// A search for forbidden keys attached to leases.
 #[derive(Debug)]
 pub struct LeasedSearch {
-    /// The leases; `None` for all.
+    /// `None` searches all leases.
     pub leases: Option<Vec<LeaseId>>,
-    /// The keys.
     pub forbidden: Arc<Forbidden>,
 }
 
-/// The answer of all shards of a core to a [`ShardsQuery`].
+/// A core's reply to a [`ShardsQuery`], covering all its shards.
 #[derive(Debug)]
 pub enum ShardsReply {
-    /// The keys of a lease.
     Keys(Vec<Bytes>),
-    /// Whether leases have any of the keys that were searched for.
+    /// Whether the search found a key.
     Found(bool),
-    /// The next records of a digest, with their positions.
+    /// The next records of a digest.
     Records {
-        /// Position and bytes.
+        /// Each record's position and bytes.
         records: Vec<((Revision, u32), Bytes)>,
         /// The records are complete before this position.
         next: Position,
-        /// Whether any key has a value at the revision of the digest.
+        /// Whether any key is live at the digest's revision.
         live: bool,
     },
-    /// A damaged block of the checkpoint had to be read.
+    /// The read hit a corrupt checkpoint block.
     Corrupt,
-    /// The core has applied a newer compaction than the query names.
+    /// The core has applied a newer compaction than the one in the query.
     Compacted,
-    /// Sizes, counters and Raft positions.
     Stats(CoreStats),
 }
 
-/// The digests to which the shards of this core contribute.
+/// This core's share of the digests in progress.
 #[derive(Default)]
 pub struct ShardsQueries {
-    /// Digests in progress, by their numbers on the coordinator, with the progress of each shard of
-    /// this core.
+    /// Each local shard's progress, by the coordinator's operation ID.
     digests: BTreeMap<u64, Vec<HashWalk>>,
-    /// Queries for the next records of a digest, in order of arrival: the core that asks, the
-    /// number of the digest, and the query.
+    /// Queued digest queries in arrival order, each with its sender and operation ID.
     waiting: VecDeque<(CoreId, u64, ShardsQuery)>,
 }
 
 impl ShardsQueries {
-    /// Answers a query for the shards of this core. Records of a digest are read in the background.
+    /// Replies to a query, or queues it if it is for digest records.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -100,8 +94,8 @@ impl ShardsQueries {
         }
     }
 
-    /// Reads records for one digest. Each turn does this only once, because clients may ask for
-    /// many digests of large stores.
+    /// Serves one queued digest query. Only one per turn, because clients may request many digests
+    /// of large stores.
     pub fn process_next(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some((from, op, query)) = self.waiting.pop_front() {
             self.answer(core, from, op, query, fx);
@@ -109,7 +103,7 @@ impl ShardsQueries {
         }
     }
 
-    /// The shards have switched to a new checkpoint.
+    /// Called when the shards have switched to a new checkpoint.
     pub fn base_changed(&mut self) {
         self.digests.values_mut().flatten().for_each(HashWalk::base_changed);
     }
@@ -124,7 +118,7 @@ impl ShardsQueries {
     ) {
         let found = match query {
             ShardsQuery::Forget => return drop(self.digests.remove(&op)),
-            ShardsQuery::Stats => unreachable!("the engine answers this"),
+            ShardsQuery::Stats => unreachable!("the engine handles this"),
             ShardsQuery::KeysOf(lease, at) => {
                 let keys = core.lanes.iter().flat_map(|state| state.shard.keys_of_at(lease, at));
                 ShardsReply::Keys(keys.collect())
@@ -143,7 +137,8 @@ impl ShardsQueries {
         core.send(from, Message::All { op, found }, fx);
     }
 
-    /// The next records of this core's shards. Only the shards that are furthest behind read.
+    /// Returns the next digest records, reading only from the local shards that are furthest
+    /// behind.
     fn next_records(
         &mut self,
         core: &mut Core,

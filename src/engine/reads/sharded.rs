@@ -1,6 +1,5 @@
-//! Reads over several shards: each shard reads its part at the same revision, and this core merges
-//! the parts. If keys have moved, their part is requested again from the shards that own them by
-//! the newer range map.
+//! Scatter-gather reads: each shard reads its part at the same revision, and this core merges the
+//! parts. If keys have moved, their part is requested again using the newer range map.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +19,14 @@ use crate::request::{Answer, Error, ReadLimits, Reply, RequestId, StatusReply};
 use crate::txn::Refusal;
 use crate::watch::WatcherId;
 
-/// The reads that are in progress, by their numbers.
+/// The reads in progress, by operation ID.
 #[derive(Default)]
 pub struct ShardedReads {
     reads: BTreeMap<u64, ShardedRead>,
     statuses: BTreeMap<u64, StatusRequest>,
 }
 
-/// A read over several shards, and the parts that have arrived.
+/// A cross-shard read and the parts received so far.
 struct ShardedRead {
     purpose: ReadPurpose,
     read: ShardRead,
@@ -35,25 +34,24 @@ struct ShardedRead {
     missing: usize,
 }
 
-/// A request for the status of this member, and the sum of what its cores have sent.
+/// A status request, and the sum of the statistics received from the cores so far.
 struct StatusRequest {
     id: RequestId,
     stats: CoreStats,
     missing: u16,
 }
 
-/// What the result is for.
 enum ReadPurpose {
     Range { id: RequestId, request: Arc<pb::RangeRequest>, watermark: Revision, at: Revision },
     History { watcher: WatcherId },
     Register { watcher: WatcherId },
 }
 
-/// A result that the caller must pass to the hub.
+/// A result that the caller must pass to the watch hub.
 pub type WatcherResult = Option<(WatcherId, WatcherRead)>;
 
 impl ShardedReads {
-    /// Begins to read a range over several shards for a client.
+    /// Starts a client's cross-shard range read.
     pub fn begin_range(
         &mut self,
         core: &mut Core,
@@ -68,17 +66,17 @@ impl ShardedReads {
         };
         let keys = KeyRange::from_request(&request.key, &request.range_end);
         let request = Arc::new(request);
-        // The parts together are one answer, so they share its limits.
+        // The parts form one response, so they share its limits.
         let parts = core.control.map.pieces(&keys).len().max(1);
         let ReadLimits { keys: keys_max, bytes } = ReadLimits::RANGE;
         let limits = ReadLimits { keys: keys_max / parts, bytes: bytes / parts };
         let read = ShardRead::Range { request: Arc::clone(&request), at, limits };
         let purpose = ReadPurpose::Range { id, request, watermark, at };
         let none = self.begin(core, purpose, &keys, read, fx);
-        debug_assert!(none.is_none(), "the read is for no watcher");
+        debug_assert!(none.is_none(), "a range read has no watcher");
     }
 
-    /// Begins to read the history of a range for a watcher.
+    /// Starts reading a range's history for a watcher.
     pub fn begin_history(
         &mut self,
         core: &mut Core,
@@ -93,7 +91,7 @@ impl ShardedReads {
         self.begin(core, ReadPurpose::History { watcher }, range, read, fx)
     }
 
-    /// Registers a watcher with every shard of its range.
+    /// Registers a watcher with every shard in its range.
     pub fn begin_register(
         &mut self,
         core: &mut Core,
@@ -106,7 +104,7 @@ impl ShardedReads {
         self.begin(core, ReadPurpose::Register { watcher }, range, read, fx)
     }
 
-    /// Begins to collect the sizes and Raft indexes of all cores.
+    /// Starts collecting sizes and Raft indexes from all cores.
     pub fn begin_status(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
         let op = core.new_operation();
         let (stats, missing) = (CoreStats::default(), core.core_count);
@@ -129,7 +127,7 @@ impl ShardedReads {
         self.end_if_complete(core, op, fx)
     }
 
-    /// Asks each shard that owns keys of the range for its part.
+    /// Requests a part from each shard that owns some of `keys`.
     fn add_parts(&mut self, core: &mut Core, op: u64, keys: &KeyRange, fx: &mut Effects) {
         let running = self.reads.get_mut(&op).expect("a running read");
         let read = running.read.clone();
@@ -142,13 +140,12 @@ impl ShardedReads {
         }
     }
 
-    /// Forgets ranges that are read for clients. Their requests get an error, or begin again. Reads
-    /// for watchers continue.
+    /// Drops client range reads, whose requests fail or are restarted. Watcher reads continue.
     pub fn leave(&mut self) {
         self.reads.retain(|_, running| !matches!(running.purpose, ReadPurpose::Range { .. }));
     }
 
-    /// Removes events above revision `at` from the parts that have arrived, because they may become
+    /// Removes events above revision `at` from the parts received so far, because they may become
     /// void.
     pub fn drop_above(&mut self, at: Revision) {
         let parts = self.reads.values_mut().flat_map(|running| &mut running.parts);
@@ -160,7 +157,6 @@ impl ShardedReads {
         }
     }
 
-    /// Receives a part of a read.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -176,7 +172,7 @@ impl ShardedReads {
             if core.control.map.version() >= version {
                 self.add_parts(core, op, &range, fx);
             } else {
-                // This core has no newer range map yet. When it has, the part is handled again.
+                // Retry once this core has the newer range map.
                 running.missing += 1;
                 core.when_map(version, Message::ReadReply { op, part, found });
             }
@@ -186,7 +182,7 @@ impl ShardedReads {
         self.end_if_complete(core, op, fx)
     }
 
-    /// Ends a read if all its parts have arrived.
+    /// Finishes a read if all its parts have arrived.
     fn end_if_complete(&mut self, core: &mut Core, op: u64, fx: &mut Effects) -> WatcherResult {
         if self.reads.get(&op).is_none_or(|running| running.missing > 0) {
             return None;
@@ -223,8 +219,8 @@ impl ShardedReads {
         fx: &mut Effects,
     ) {
         let mut rows = Vec::new();
-        // `count` is `None` if a part is too long to count its keys. `too_long` is set if any part
-        // is too long to be read at once.
+        // `count` is `None` if a part is too large to count its keys. `too_long` is set if any part
+        // is too large to read in one step.
         let (mut count, mut too_long) = (Some(0), false);
         for part in parts {
             match part {
@@ -236,8 +232,8 @@ impl ShardedReads {
                     rows.extend(part);
                 }
                 ShardReadReply::Compacted(_) if request.revision <= 0 => {
-                    // The history was compacted up to a newer revision meanwhile. The client wants
-                    // the current revision, so read again at that one.
+                    // A newer revision was compacted meanwhile. The client wants the current
+                    // revision, so retry at that one.
                     return self.begin_range(core, id, request.as_ref().clone(), fx);
                 }
                 ShardReadReply::Corrupt => return core.answer(id, Err(Error::Corrupt), fx),
@@ -256,8 +252,7 @@ impl ShardedReads {
         core.answer(id, answer, fx);
     }
 
-    /// Receives the sizes and Raft indexes of a core. Answers the client when all cores have sent
-    /// theirs.
+    /// Adds one core's statistics, and responds to the client after the last core.
     pub fn receive_stats(&mut self, core: &mut Core, op: u64, more: CoreStats, fx: &mut Effects) {
         let Some(StatusRequest { id, stats, missing }) = self.statuses.get_mut(&op) else { return };
         stats.bytes += more.bytes;

@@ -1,4 +1,4 @@
-//! What a core reports regularly: its load, and how many bytes it has in use.
+//! A core's periodic reports of its load and its bytes in use.
 
 pub mod leader;
 pub mod note;
@@ -8,26 +8,25 @@ use crate::engine::{Core, Effects, moves};
 use crate::keys::CoreId;
 use crate::route::balance::LaneLoad;
 
-/// How often cores report their load, and a range may begin to move.
+/// Interval between load reports, and between balancing decisions.
 pub const REPORT_MS: u64 = 1000;
 
-/// Bytes that a lease counts for the quota: about the memory for its times. Clients can create any
-/// number of leases.
+/// What a lease counts toward the quota: roughly the memory for its timers. Otherwise clients could
+/// create unlimited leases.
 const LEASE_MEMORY_BYTES: usize = 256;
 
-/// What has changed since the last reports.
+/// Changes since the last reports.
 #[derive(Default)]
 pub struct Reports {
-    /// Number of requests since the last report of this core's load.
+    /// Requests since the last load report.
     pub requests: u64,
     load_due_ms: u64,
-    /// The bytes in use, as this core has reported them last.
+    /// The last reported bytes in use.
     bytes_in_use: i64,
 }
 
 impl Reports {
-    /// Reports the load of this core's lanes to the coordinator, once a second. Returns whether it
-    /// did.
+    /// Reports the lanes' load to the coordinator once a second. Returns whether it did.
     pub fn load(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         if core.now_ms() < self.load_due_ms {
             return false;
@@ -45,10 +44,10 @@ impl Reports {
         true
     }
 
-    /// Reports how many bytes this core has in use, for the quota.
+    /// Publishes this core's bytes in use, for the quota.
     pub fn usage(&mut self, core: &Core) {
         let parts = core.lanes.iter().map(|state| state.shard.store().bytes_in_use());
-        // Every core has a list of all leases, but only the coordinator counts them.
+        // Every core tracks all leases, so only the coordinator counts them.
         let leases = if core.is_coordinator() { core.control.leases.len() } else { 0 };
         let now = parts.sum::<usize>() + leases * LEASE_MEMORY_BYTES;
         let now = i64::try_from(now).unwrap_or(i64::MAX);

@@ -1,52 +1,52 @@
-//! Sizes and counters of one core.
+//! One core's sizes and counters.
 
 use crate::engine::Engine;
 use crate::keys::Revision;
 
-/// The size of an empty store. It is not 0, as in etcd: scripts divide by it, and JSON omits zeros.
+/// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
+/// JSON omits zeros.
 const EMPTY_BYTES: usize = 4096;
 
-/// See the module's documentation.
+/// One core's statistics. Counters start at 0 on every startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreStats {
-    /// Memory of the versions and share of the checkpoint, with indexes and other overhead.
+    /// Memory for versions plus this core's share of the checkpoint, including indexes and other
+    /// overhead.
     pub allocated_bytes: usize,
-    /// `dbSize`: bytes of keys and values, the unit of the quota. Overhead is not counted, because operators take the
-    /// difference from `bytes_in_use` for what a defragmentation frees.
+    /// `dbSize`: bytes of keys and values, the unit of the quota. Overhead is excluded, because
+    /// operators read the difference from `bytes_in_use` as what defragmentation would free.
     pub bytes: usize,
     /// `dbSizeInUse`: the part of `bytes` that is not garbage.
     pub bytes_in_use: usize,
-    /// Keys that have a value.
+    /// Live keys.
     pub keys: usize,
     /// The revision of the last compaction.
     pub compacted: Revision,
-    /// Versions that compaction has removed since the start.
+    /// Versions removed by compaction.
     pub collected: u64,
-    /// Bytes of all keys and values that were put since the start.
+    /// Bytes of keys and values put.
     pub put_bytes: u64,
-    /// Events that were sent to watchers since the start.
+    /// Events sent to watchers.
     pub events: u64,
-    /// Leases that have expired since the start.
     pub leases_expired: u64,
-    /// The index of the newest Raft entry, summed over the lanes.
+    /// The last Raft index, summed over the lanes.
     pub raft_index: u64,
-    /// The index of the newest committed Raft entry, summed over the lanes.
+    /// The Raft commit index, summed over the lanes.
     pub raft_applied: u64,
-    /// Whether the disk of this member is full; only on the core of lane 0.
+    /// Set only on lane 0's core.
     pub is_disk_full: bool,
-    /// Whether this member cannot be replaced yet by one of the release to which the cluster goes back; only on the core
-    /// of lane 0.
+    /// During a downgrade, whether this member still has data that the older release cannot read.
+    /// Set only on lane 0's core.
     pub has_newer_formats: bool,
-    /// How often this member, as the leader, has sent its heartbeats too late since the start.
+    /// Heartbeats that this member sent late as leader.
     pub late_heartbeats: u64,
-    /// How often the leader has not confirmed a revision since the start, because it has changed or has refused.
+    /// Read index requests that failed because the leader changed or rejected them.
     pub read_indexes_failed: u64,
-    /// How often the leader had to be asked again for a revision since the start.
+    /// Read index requests that timed out and were retried.
     pub read_indexes_slow: u64,
 }
 
 impl Engine {
-    /// The sizes and counters of this core.
     #[must_use]
     pub fn stats(&self) -> CoreStats {
         let coordinator = self.coordinator.as_deref();

@@ -1,10 +1,10 @@
-//! The requests that have no answer yet, and the answers that wait. An answer passes through:
+//! Pending requests and held replies. A reply passes through these stages:
 //!
 //! ```text
 //! gate           the watermark must reach a revision (R1)
 //! confirmation   if other members could lead: a quorum must confirm that this member led when the
 //!                request arrived (R7)
-//! delivery       to the client, or to the member that has forwarded the request
+//! delivery       to the client, or to the member that forwarded the request
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,39 +13,38 @@ use crate::engine::confirmation::confirming::Confirming;
 use crate::engine::{Asker, Effects, PeerMessage};
 use crate::request::{Answer, Error, Request, RequestId};
 
-// The highest bits of a request's number tell where it comes from. Numbers of clients' requests have none of them.
+// The top bits of a request ID identify its source. Client requests have none of them set.
 
-/// This bit is set in the numbers of requests that other members have forwarded.
+/// Marks requests forwarded by other members.
 const FORWARDED: u64 = 1 << 63;
 
-/// This bit is set in the numbers of this core's own requests for a confirmed revision.
+/// Marks this core's own requests for a confirmed revision.
 pub const READ_INDEX: u64 = 1 << 62;
 
-/// This bit is set in the numbers of stop notices.
+/// Marks stop notices.
 pub const STOP_NOTICE: u64 = 1 << 61;
 
-/// With this much memory for forwarded requests and their answers, a core refuses further ones. The
-/// other members limit the requests of their clients, but this one does not rely on it.
+/// Per-core memory limit for forwarded requests and their replies; further ones are rejected. Peers
+/// limit their own clients, but this member does not rely on that.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 
-/// Whether another member has forwarded this request.
 pub fn is_forwarded(id: RequestId) -> bool {
     id.number & FORWARDED != 0
 }
 
-/// What a core does with new requests while this member leads.
+/// How the leader's core treats new requests.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Intake {
-    /// The core carries out new requests.
+    /// New requests are executed.
     #[default]
     Open,
-    /// Holds them back, while earlier requests are still being answered.
+    /// New requests are held back while earlier ones are still pending.
     Draining,
-    /// Holds them back. All earlier requests are answered.
+    /// New requests are held back, and all earlier ones have been replied to.
     Drained,
 }
 
-/// A request that has arrived while this member did not lead; see
+/// A request that arrived while this member was not the leader; see
 /// [`Forwarding`](crate::engine::forwarding::Forwarding).
 pub struct FollowerRequest {
     pub request: Request,
@@ -53,40 +52,37 @@ pub struct FollowerRequest {
     pub stage: RequestStage,
 }
 
-/// What a [`FollowerRequest`] waits for.
+/// What a [`FollowerRequest`] is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequestStage {
     /// A leader.
     Waits,
-    /// The answer of this member, which was the leader when the request was forwarded.
+    /// A response from the given member, which was the leader when the request was forwarded.
     Sent(u64),
     /// A revision.
     Reads,
-    /// This member, which carries it out. That has no time limit, as on a leader.
+    /// Local execution, which has no timeout, as on the leader.
     Runs,
 }
 
-/// A request that another member has forwarded.
+/// A request forwarded by another member.
 struct Forwarded {
-    /// The member.
     from: u64,
     asker: Asker,
-    /// About how much memory the request and its answer need.
+    /// The approximate memory for the request and its reply.
     bytes: usize,
 }
 
-/// The requests of this core that have no answer yet, and the answers that wait.
+/// This core's pending requests and held replies.
 pub struct Answers {
     pub confirming: Confirming,
-    /// Requests that other members have forwarded. While this member does not lead, these are only for
-    /// digests.
+    /// Requests forwarded by other members. On a follower, these are only digest requests.
     forwarded: BTreeMap<RequestId, Forwarded>,
     /// The sum of [`Forwarded::bytes`].
     forwarded_bytes: usize,
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
-    /// What happens to new requests while this member leads.
     pub intake: Intake,
-    /// The newest request of this core's clients.
+    /// The latest request from this core's clients.
     newest_request: RequestId,
 }
 
@@ -102,15 +98,14 @@ impl Answers {
         }
     }
 
-    /// A request of a client, which this member will carry out as the leader.
+    /// Registers a client request that this member will execute as leader.
     pub fn expect(&mut self, id: RequestId) {
         if !is_forwarded(id) {
             self.newest_request = self.newest_request.max(id);
         }
     }
 
-    /// A request that another member has forwarded. Returns its number here; `None` if too many wait
-    /// already.
+    /// Registers a forwarded request. Returns its local ID, or `None` if too many are pending.
     pub fn expect_forwarded(
         &mut self,
         from: u64,
@@ -133,13 +128,13 @@ impl Answers {
         self.intake != Intake::Open && !self.confirming.is_open(id)
     }
 
-    /// Holds new requests back from now on, because this member transfers its leadership.
+    /// Starts holding back new requests for a leadership transfer.
     pub fn hold_requests(&mut self) {
         self.intake = Intake::Draining;
     }
 
-    /// If requests are held back and all earlier ones are answered, notes that and returns true. So it
-    /// returns true once.
+    /// Returns true exactly once: when new requests are being held back and all earlier ones have
+    /// been replied to.
     pub fn finish_draining(&mut self) -> bool {
         let drained = self.intake == Intake::Draining && self.confirming.is_idle();
         if drained {
@@ -148,12 +143,13 @@ impl Answers {
         drained
     }
 
-    /// Answers a request of this core. If other members could lead, the answer waits until a quorum
-    /// has confirmed that this member led when the request arrived (R7).
+    /// Replies to one of this core's requests. In a multi-member cluster, the reply is held until a
+    /// quorum confirms that this member was the leader when the request arrived (R7).
     pub fn answer(&mut self, id: RequestId, answer: Result<Answer, Error>, fx: &mut Effects) {
         let has_failed = fx.failed.is_some_and(|(newest, _)| id <= newest);
         if has_failed && !self.as_follower.contains_key(&id) {
-            // The epoch has ended earlier in this turn, so this member may not have led any more.
+            // The epoch ended earlier in this turn, so this member may no longer have been the
+            // leader.
             return;
         }
         if let Some(answer) = self.confirming.pass(id, answer) {
@@ -161,7 +157,7 @@ impl Answers {
         }
     }
 
-    /// Sends an answer to the client, or to the member that has forwarded the request.
+    /// Sends a reply to the client, or to the member that forwarded the request.
     pub fn deliver(&mut self, id: RequestId, answer: Result<Answer, Error>, fx: &mut Effects) {
         if !self.as_follower.is_empty() {
             self.as_follower.remove(&id);
@@ -174,7 +170,8 @@ impl Answers {
         }
     }
 
-    /// Answers a request that has arrived while this member did not lead, unless it has an answer.
+    /// Replies to a request that arrived while this member was not the leader, unless it already
+    /// has a reply.
     pub fn answer_as_follower(
         &mut self,
         id: RequestId,
@@ -186,14 +183,15 @@ impl Answers {
         }
     }
 
-    /// This member carries out a request as a follower now. Returns the request, unless it has an answer already.
+    /// Marks a follower request as running locally and returns it, unless it already has a reply.
     pub fn run_as_follower(&mut self, id: RequestId) -> Option<Request> {
         let waiting = self.as_follower.get_mut(&id)?;
         waiting.stage = RequestStage::Runs;
         Some(waiting.request.clone())
     }
 
-    /// The requests that this member was carrying out as a follower wait again, because an epoch has interrupted them.
+    /// Returns running follower requests to the waiting stage, because an epoch change interrupted
+    /// them.
     pub fn run_again(&mut self) {
         for waiting in self.as_follower.values_mut() {
             if waiting.stage == RequestStage::Runs {
@@ -202,15 +200,15 @@ impl Answers {
         }
     }
 
-    /// Answers requests that were forwarded to these members with an error, since they may have been
-    /// carried out.
+    /// Fails the requests forwarded to members that match `is_lost`. They cannot be retried, since
+    /// they may have been executed.
     pub fn fail_sent(&mut self, is_lost: impl Fn(u64) -> bool, fx: &mut Effects) {
         let is_lost = |_: &_, it: &mut FollowerRequest| matches!(it.stage, RequestStage::Sent(to) if is_lost(to));
         let lost = self.as_follower.extract_if(.., is_lost);
         fx.answers.extend(lost.map(|(id, _)| (id, Err(Error::LeaderChanged))));
     }
 
-    /// The requests up to number `upto` are confirmed: sends their answers.
+    /// Sends the held replies up to sequence number `upto`, which is now confirmed.
     pub fn confirmed(&mut self, upto: u64, fx: &mut Effects) {
         self.confirming.confirmed(upto);
         while let Some((id, answer)) = self.confirming.next_confirmed(upto) {
@@ -218,13 +216,12 @@ impl Answers {
         }
     }
 
-    /// Sends all answers, because there are no other members any more.
+    /// Sends all held replies, because this is now the only member.
     pub fn confirm_all(&mut self, fx: &mut Effects) {
         self.confirmed(self.confirming.arrived(), fx);
     }
 
-    /// The epoch has ended: answers all waiting requests with an error. It is unknown whether their
-    /// writes were, or will be, committed.
+    /// Fails all pending requests when the epoch ends. Their writes may or may not be committed.
     pub fn fail(&mut self, fx: &mut Effects) {
         fx.failed = Some((self.newest_request, Error::LeaderChanged));
         self.forwarded_bytes = 0;
@@ -232,12 +229,12 @@ impl Answers {
             let answer = Err(Error::LeaderChanged);
             fx.peers.push((from, PeerMessage::Answered { asker, answer }));
         }
-        // Also the requests that an earlier leader has not answered yet.
+        // This includes requests still waiting for an earlier leader's response.
         self.fail_sent(|_| true, fx);
         self.confirming = Confirming::default();
     }
 
-    /// Forgets what belonged to the epoch that has ended.
+    /// Resets the state of the epoch that has ended.
     pub fn leave(&mut self) {
         self.intake = Intake::Open;
     }
@@ -249,9 +246,10 @@ mod tests {
     use crate::keys::{LeaseId, Revision};
     use crate::request::Reply;
 
-    /// A core can learn in one turn that the epoch has ended, and then what it has asked other cores for a client.
+    /// Within one turn, a core can learn that the epoch has ended and then receive another core's
+    /// reply.
     #[test]
-    fn what_completes_in_the_turn_in_which_the_epoch_ends_is_not_answered() {
+    fn a_reply_that_completes_after_the_epoch_ends_in_the_same_turn_is_dropped() {
         let (mut answers, mut fx) = (Answers::new(), Effects::default());
         let id = RequestId::of_member(1);
         answers.expect(id);

@@ -1,10 +1,11 @@
-//! Write back-pressure. While a checkpoint is built, memory has everything that was written since,
-//! and the log grows. So writes get slower the closer both come to their limits, and never stop: the
-//! coordinator says how many bytes the clients of each core may write in a second, and the core
-//! delays the rest. Reads and deletions are never delayed.
+//! Write backpressure. During a checkpoint build, memory and the log keep growing, so writes are
+//! throttled more as either nears its limit, but never stopped. The coordinator sets a per-core
+//! rate in bytes per second, and each core delays the excess. Reads and deletions are never
+//! delayed.
 //!
-//! A follower cannot delay clients. If its memory or log is used up, it takes few entries until its checkpoint is ready.
-//! The leader sends the others again, and a quorum of other members goes on without it.
+//! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
+//! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other
+//! members proceeds without it.
 
 use std::collections::VecDeque;
 
@@ -13,30 +14,31 @@ use crate::engine::checkpoint::write_limit::WRITE_BYTES_MIN;
 use crate::engine::{Core, PeerMessage};
 use crate::request::{Request, RequestId};
 
-/// How many of the waiting requests one turn starts.
+/// Maximum number of throttled requests started per turn.
 pub const STARTED_MAX: usize = 64;
 
-/// After a pause, clients may write at once what the limit allows in this time. Longer than the time
-/// between two ticks, since a core without other work continues with the next tick.
+/// The burst allowance after a pause, as time at the full rate. Longer than the tick interval,
+/// because an idle core only resumes on the next tick.
 const BURST_MS: u64 = 200;
 
-/// A follower always takes entries up to this size, because a new leader needs them to begin its epoch.
-const TAKEN_BYTES: usize = 1024;
+/// A follower always accepts entries up to this size, because a new leader needs them to start its
+/// epoch.
+const ALWAYS_ACCEPTED_BYTES: usize = 1024;
 
-/// Writes up to this size have a share of their own, so that they do not wait until long ones are paid for.
+/// Writes up to this size have their own token bucket, so that they do not queue behind large ones.
 const SHORT_BYTES: usize = 4096;
 
-/// The limit for this core, and the requests that wait. Their number is limited by what clients may
-/// have in progress.
+/// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
+/// client requests.
 #[derive(Default)]
 pub struct Backpressure {
-    /// Bytes that may be written in a second; `None` if there is no limit.
+    /// `None` if there is no limit.
     bytes_per_s: Option<u64>,
-    /// The shares of short and of long writes.
+    /// The buckets for small and for large writes.
     shares: [Share; 2],
 }
 
-/// If both shares have requests that wait, each has half of the limit.
+/// A token bucket with a queue. If both have waiting requests, each gets half the rate.
 #[derive(Default)]
 struct Share {
     /// Bytes that may be written now. Negative after a large request.
@@ -50,7 +52,7 @@ impl Backpressure {
         self.shares.iter().all(|share| share.waiting.is_empty())
     }
 
-    /// Sets the limit. There is none during shutdown.
+    /// Sets the limit, which is ignored during shutdown.
     pub fn limit(&mut self, core: &mut Core, bytes_per_s: Option<u64>) {
         if self.bytes_per_s.is_none() {
             for share in &mut self.shares {
@@ -61,21 +63,21 @@ impl Backpressure {
         core.want_turn();
     }
 
-    /// The epoch has ended: forgets the requests that wait. The limit may stay.
+    /// Drops the throttled requests when the epoch ends. The limit stays.
     pub fn leave(&mut self) {
         self.shares.iter_mut().for_each(|share| share.waiting.clear());
     }
 
-    /// Whether this core, as part of a follower, does not take the entries of a message.
+    /// Whether this follower drops the entries in `message`.
     pub fn refuses(&mut self, core: &Core, message: &PeerMessage) -> bool {
         let is_used_up = self.bytes_per_s.is_some_and(|left| left <= WRITE_BYTES_MIN);
-        if !is_used_up || core.leads() || message.entry_bytes() <= TAKEN_BYTES {
+        if !is_used_up || core.leads() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
         !self.take(message.version_bytes(), core.now_ms())
     }
 
-    /// Whether a request must wait. If not, it counts as written.
+    /// Whether a request must wait. If not, its bytes are charged.
     pub fn holds_back(&mut self, request: &Request, now_ms: u64) -> bool {
         let bytes = bytes(request);
         bytes > 0 && (!self.share(bytes).waiting.is_empty() || !self.take(bytes, now_ms))
@@ -85,7 +87,6 @@ impl Backpressure {
         self.share(bytes(&request)).waiting.push_back((id, request));
     }
 
-    /// Returns the next request that can start now.
     pub fn next(&mut self, now_ms: u64) -> Option<(RequestId, Request)> {
         (0..self.shares.len()).find_map(|at| {
             let bytes = bytes(&self.shares[at].waiting.front()?.1);
@@ -97,7 +98,7 @@ impl Backpressure {
         &mut self.shares[usize::from(bytes > SHORT_BYTES)]
     }
 
-    /// Whether so many bytes can be written now. Then they count as written.
+    /// Charges `bytes` and returns true if they can be written now.
     fn take(&mut self, bytes: usize, now_ms: u64) -> bool {
         let Some(bytes_per_s) = self.bytes_per_s else { return true };
         let in_use = self.shares.iter().filter(|share| !share.waiting.is_empty()).count();
@@ -119,7 +120,7 @@ impl Backpressure {
     }
 }
 
-/// What a request counts. 0 if it is never delayed.
+/// The bytes charged for a request; 0 if it is never throttled.
 fn bytes(request: &Request) -> usize {
     cost_bytes(request).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
 }

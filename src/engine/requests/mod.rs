@@ -1,4 +1,4 @@
-//! A client's request on the member that leads.
+//! The path of a client request on the leader.
 //!
 //! ```text
 //! client's core    which shard owns the keys?     one: Ask ─▶ its core
@@ -6,14 +6,14 @@
 //!                                                 none, it changes control state: Command ─▶ core 0
 //! owner's core     evaluates it, takes a revision, appends the record to its lane
 //! owner's core     waits until W ≥ gate (R1)
-//! owner's core     Answer ─▶ client's core        waits until this member is known to lead (R7), answers the client
+//! owner's core     Answer ─▶ client's core        waits for leadership confirmation (R7), then responds
 //! ```
 //!
-//! If the keys have moved to another shard, the owner's core returns the request (`WrongOwner`).
+//! If the keys have moved to another shard, the owner's core sends the request back (`WrongOwner`).
 //!
 //! ```text
 //! shard     requests and reads for one shard       writes         evaluates writes
-//! answers   the answers that wait                  backpressure   slows clients down while a checkpoint is built
+//! answers   pending replies                        backpressure   throttles writes during a checkpoint build
 //! ```
 
 pub mod answers;
@@ -30,25 +30,16 @@ use crate::txn::Footprint;
 use answers::{FollowerRequest, RequestStage, is_forwarded};
 use backpressure::STARTED_MAX;
 
-/// Requests between cores, and their answers. All of them belong to an epoch.
+/// Requests and replies between cores. All are valid only within their epoch.
 #[derive(Debug)]
 pub enum Message {
     /// A request for the shard of `lane`.
-    Ask {
-        /// Number on the sending core.
-        id: RequestId,
-        lane: LaneId,
-        request: Request,
-    },
-    /// A request for the core of lane 0.
-    Command {
-        /// Number on the sending core.
-        id: RequestId,
-        request: Request,
-    },
-    /// The answer to a request of the receiving core.
+    Ask { id: RequestId, lane: LaneId, request: Request },
+    /// A request for the coordinator.
+    Command { id: RequestId, request: Request },
+    /// The reply to one of the receiver's requests.
     Answer { id: RequestId, answer: Result<Answer, Error> },
-    /// Returns a request, because another shard owns the keys by the range map of this version.
+    /// Sends a request back because another shard owns the keys as of this range map version.
     WrongOwner { id: RequestId, request: Request, version: u64 },
 }
 
@@ -67,28 +58,27 @@ pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Eff
             if core.control.map.version() < version {
                 core.when_map(version, Message::WrongOwner { id, request, version });
             } else {
-                // It is not a new request, so it neither waits nor counts again.
+                // This is not a new request, so it is not throttled or registered again.
                 engine.dispatch(id, request, fx);
             }
         }
     }
 }
 
-/// Where a request goes.
 enum RequestRoute {
     /// To the lane that owns all its keys.
     Lane(LaneId),
-    /// A read of several shards.
+    /// A read that spans several shards.
     ShardedRead,
-    /// A write to several shards, logged in the lowest of their lanes.
+    /// A write that spans several shards, logged in the lowest of their lanes.
     CrossShard(LaneId),
     Coordinator,
-    /// To this core, because the request needs no key.
+    /// To this core, because the request involves no keys.
     Here,
 }
 
 impl Engine {
-    /// Processes a request of a client, or one that another member has forwarded.
+    /// Handles a request from a client or forwarded by another member.
     pub(in crate::engine) fn request(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
         let core = &mut self.core;
         if core.is_stopping() {
@@ -102,7 +92,7 @@ impl Engine {
             return self.reads.begin_status(core, id, fx);
         }
         if !core.leads() || core.answers.holds_back(id) {
-            // While this cluster follows another one, only what follows changes something, and must learn that it has to stop.
+            // On a standby, only the replicator writes, and it must learn that it has to stop.
             let changes = core.control.alarms.follows() && cost_bytes(&request).is_some();
             if changes || matches!(request, Request::Import(_)) {
                 return core.answers.deliver(id, Err(Error::NoLeader), fx);
@@ -123,14 +113,14 @@ impl Engine {
         self.dispatch(id, request, fx);
     }
 
-    /// Starts a request that waits for a leader, if it is possible now.
+    /// Starts a request that is waiting for a leader, if possible.
     fn start_if_possible(&mut self, id: RequestId, fx: &mut Effects) {
         if let Some(request) = self.forwarding.start(&mut self.core, id, fx) {
             self.dispatch(id, request, fx);
         }
     }
 
-    /// Begins again with a request that the old leader has refused.
+    /// Restarts a request that the old leader rejected.
     pub(in crate::engine) fn restart(&mut self, id: RequestId, fx: &mut Effects) {
         if !self.core.leads() {
             return self.start_if_possible(id, fx);
@@ -140,13 +130,13 @@ impl Engine {
         }
     }
 
-    /// Starts all requests that wait for a leader, if it is possible now.
+    /// Starts all requests that are waiting for a leader, if possible.
     pub(in crate::engine) fn start_waiting(&mut self, fx: &mut Effects) {
         let waiting: Vec<_> = self.core.answers.as_follower.keys().copied().collect();
         waiting.into_iter().for_each(|id| self.start_if_possible(id, fx));
     }
 
-    /// Passes a request to the shard or the core of this member that can answer it.
+    /// Routes a request to the local shard or core that can serve it.
     pub(in crate::engine) fn dispatch(
         &mut self,
         id: RequestId,
@@ -158,7 +148,8 @@ impl Engine {
             return self.reads.begin_status(core, id, fx);
         }
         self.reports.requests += 1;
-        // The shard checks this again. But on a follower, only this core is known to have the users that the read waited for.
+        // The shard checks this again, but on a follower only this core is known to have the auth
+        // state that the read waited for.
         if let (Request::Range(_), Err(refusal)) = (&request, core.control.auth.admit(id.permit)) {
             return core.answer(id, Err(refusal.into()), fx);
         }
@@ -188,9 +179,8 @@ impl Engine {
             RequestRoute::Here => {
                 let revision = self.core.order.watermark();
                 let auth = &self.core.control.auth;
-                // With this answer another member reads for its clients, and checks their
-                // permissions itself. So the answer is refused until that member has the same users
-                // and roles.
+                // Another member uses this reply to serve reads and checks permissions itself, so
+                // reject it until that member has the same users and roles.
                 let admitted = match is_forwarded(id) && id.permit != auth.permit() {
                     true => Err(auth::Refusal::OldRevision.into()),
                     false => auth.admit(id.permit).map_err(Error::from),
@@ -240,7 +230,8 @@ impl Engine {
         }
     }
 
-    /// To the lane that owns all of `ranges`. If there are several, the lowest one logs the write.
+    /// Routes to the lane that owns all of `ranges`. If they span several lanes, the lowest one
+    /// logs the write.
     fn route_to_owners<'a>(&self, ranges: impl Iterator<Item = &'a KeyRange>) -> RequestRoute {
         let map = &self.core.control.map;
         let mut lanes = Vec::new();
@@ -258,7 +249,7 @@ impl Engine {
         }
     }
 
-    /// Starts some of the requests that back-pressure has held back, as far as its limit allows.
+    /// Starts as many throttled requests as the write limit allows.
     pub(in crate::engine) fn start_held_back(&mut self, fx: &mut Effects) {
         for _ in 0..STARTED_MAX {
             let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };

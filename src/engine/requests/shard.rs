@@ -1,7 +1,7 @@
-//! Requests and reads for the shards of this core.
+//! Executes requests and reads on this core's shards.
 //!
-//! Reads of ranges and of the history wait in a queue. Each turn processes some of them in order of arrival, and also
-//! does all other work. So turns stay short.
+//! Range and history reads are queued. Each turn processes a bounded amount of them in arrival
+//! order, so that turns stay short.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,30 +21,30 @@ use crate::route::Claim;
 use crate::shard::{Coverage, Rows, TooLong};
 use crate::txn::Refusal;
 
-/// To copy this many bytes costs as much as to read one key.
+/// Copying this many bytes costs as much as reading one key.
 const BYTES_PER_KEY: usize = 512;
 
-/// The most history in bytes that one shard returns when a watcher registers. If there is more, the
-/// watcher reads it first, and registers again.
+/// Maximum history that one shard returns when a watcher registers. If there is more, the watcher
+/// reads it first and then registers again.
 const REGISTER_BYTES_MAX: usize = 1 << 20;
 
-/// Reads that wait, and how much this turn has read.
+/// The queued reads, and how much this turn has read.
 #[derive(Default)]
 pub struct ShardRequests {
     waiting: VecDeque<WaitingRead>,
-    /// The cost, counted in keys; see [`BYTES_PER_KEY`].
+    /// This turn's cost so far, in keys; see [`BYTES_PER_KEY`].
     spent: usize,
 }
 
-/// A read of a range of one shard.
+/// A queued read of one shard.
 enum WaitingRead {
-    /// A client's request.
+    /// A client request.
     Ask(Origin, LaneId, Request),
-    /// A part of an operation of this core.
+    /// A part of the given core's operation.
     Part(CoreId, PartRead),
 }
 
-/// Whether a request reads a range, so that it must wait in the queue.
+/// Whether a request reads a range and must therefore be queued.
 fn reads_range(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.range_end.is_empty(),
@@ -58,7 +58,7 @@ impl ShardRequests {
         self.waiting.is_empty()
     }
 
-    /// A request for a shard of this core.
+    /// Executes or queues a request for a local shard.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -73,7 +73,7 @@ impl ShardRequests {
         self.process(core, origin, lane, request, fx);
     }
 
-    /// A read of a shard of this core, for an operation of core `from`.
+    /// Executes or queues a shard read for an operation on core `from`.
     pub fn receive_read(
         &mut self,
         core: &mut Core,
@@ -88,7 +88,7 @@ impl ShardRequests {
         }
     }
 
-    /// Processes waiting reads until the limit of a turn is reached.
+    /// Processes queued reads until the turn's budget is spent.
     pub fn process_waiting(&mut self, core: &mut Core, fx: &mut Effects) {
         self.spent = 0;
         while self.spent < ReadLimits::RANGE.keys
@@ -104,20 +104,19 @@ impl ShardRequests {
         core.want_turn_if(!self.is_empty());
     }
 
-    /// The client of this request no longer waits. If the request is still in this core's queue, it
-    /// is removed.
+    /// Removes a request from the queue, if it is still there, because its client is gone.
     pub fn abandoned(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
         let origin = Origin { core: core.id, id };
         let asks =
             |next: &WaitingRead| matches!(next, WaitingRead::Ask(asker, ..) if *asker == origin);
         if let Some(place) = self.waiting.iter().position(asks) {
             self.waiting.remove(place);
-            // Nobody reads this answer, but it frees the memory that is reserved for the real one.
+            // Nobody reads this reply, but it frees the memory reserved for the real one.
             core.respond(origin, Err(Error::TooManyRequests), fx);
         }
     }
 
-    /// Removes the reads that belong to the epoch that has ended.
+    /// Drops the reads that belong to the epoch that has ended.
     pub fn leave(&mut self) {
         self.waiting.retain(|next| matches!(next, WaitingRead::Part(..)));
     }
@@ -157,9 +156,8 @@ impl ShardRequests {
         core.evaluate(index, origin, request, fx);
     }
 
-    /// Reads a range of one shard. The read is linearizable (R7): everything up to the watermark is
-    /// installed, and the watermark covers all writes that were acknowledged before the request
-    /// arrived.
+    /// Reads a range from one shard. The read is linearizable (R7): everything up to the watermark
+    /// is applied, and the watermark covers all writes acknowledged before the request arrived.
     fn range(
         &mut self,
         core: &mut Core,
@@ -193,14 +191,13 @@ impl ShardRequests {
         Ok(Answer { revision: slice.at, reply: Reply::Slice(sliced) })
     }
 
-    /// Reads from a shard of this core, for an operation of core `from`.
     fn process_read(&mut self, core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effects) {
         let PartRead { op, part, lane, range, read } = part;
         let index = core.lane_index(lane);
         let found = match core.locate(index, std::slice::from_ref(&range)) {
             KeyLocation::Here => {
-                // If a block is damaged, nothing that was read is returned, and the hub removes the
-                // watcher that may have been registered.
+                // On a corrupt block, discard the result. The hub removes the watcher if it was
+                // registered.
                 let found = core.unless_corrupt(|core| self.read(core, index, &range, read));
                 found.unwrap_or(ShardReadReply::Corrupt)
             }
@@ -237,7 +234,8 @@ impl ShardRequests {
             }
             ShardRead::History { from, through, previous, max_bytes, .. } => {
                 let history = shard.history(range, from, through, previous, max_bytes);
-                // A read that stops early has used up a turn, even if it has only skipped versions.
+                // A read that stops early has used the turn's whole budget, even if it only skipped
+                // versions.
                 let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
                 self.spend(keys.max(history.events.len()), 0);
                 ShardReadReply::History(history)
@@ -257,12 +255,11 @@ impl ShardRequests {
         }
     }
 
-    /// Adds the cost of reading this many keys and copying this many bytes.
     fn spend(&mut self, keys: usize, bytes: usize) {
         self.spent += 1 + keys + bytes / BYTES_PER_KEY;
     }
 
-    /// Adds the cost of reading a range. If the range was too long, the cost is an estimate.
+    /// Charges the cost of a range read, using an estimate if the range was too large.
     fn spend_range(&mut self, rows: &Result<Rows, TooLong>) {
         let tried = ReadLimits::RANGE.keys / 4;
         let (keys, bytes) = rows.as_ref().map_or((tried, 0), |rows| (rows.rows, rows.kvs.len()));
@@ -270,8 +267,8 @@ impl ShardRequests {
     }
 }
 
-/// Pins the revision of a range that is too long for one turn. The client's core then reads the
-/// range in slices.
+/// Pins the revision of a range that is too large for one turn. The client's core then reads it in
+/// slices.
 pub fn pin_long_range(
     core: &Core,
     request: Arc<pb::RangeRequest>,
@@ -294,10 +291,8 @@ pub fn pin_long_range(
     }
 }
 
-/// The revision at which a range is read.
-///
-/// # Errors
-/// As in etcd, if the requested revision is above the current one, or compacted.
+/// The revision at which a range is read. As in etcd, fails if the requested revision is in the
+/// future or compacted.
 pub fn read_revision(
     request: &pb::RangeRequest,
     watermark: Revision,

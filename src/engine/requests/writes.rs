@@ -1,4 +1,4 @@
-//! Writes to one shard of this core.
+//! Evaluates single-shard writes.
 
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
@@ -11,20 +11,20 @@ use crate::request::{Answer, Error, Reply, Request};
 use crate::shard::{Outcome, Shard};
 use crate::txn::Footprint;
 
-/// Where keys are that were sought in a shard of this core.
+/// Where some keys are, relative to a local shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyLocation {
     /// The shard has all of them.
     Here,
-    /// Some of them are still being moved to the shard.
+    /// Some are still moving to the shard.
     Arriving,
     /// Another shard owns some of them.
     Elsewhere,
 }
 
 impl Core {
-    /// Whether the request is a put of an owned key while there is no latch. This is the common
-    /// case, and it needs no list of ranges.
+    /// Whether the request is a put of an owned key while no latches are held. This common case
+    /// needs no list of ranges.
     pub fn is_plain_put(&self, index: usize, request: &Request) -> bool {
         let state = &self.lanes[index];
         match request {
@@ -37,7 +37,7 @@ impl Core {
         }
     }
 
-    /// Where the keys of `ranges` are, which were sought in the shard at `index`.
+    /// Locates the keys of `ranges` relative to the shard at `index`.
     pub fn locate(&self, index: usize, ranges: &[KeyRange]) -> KeyLocation {
         let state = &self.lanes[index];
         if state.is_receiving(ranges) {
@@ -49,8 +49,8 @@ impl Core {
         }
     }
 
-    /// Returns a request if the shard at `index` has its keys, which are `ranges`. Otherwise keeps
-    /// it until they have arrived, or sends it back to the core of its connection.
+    /// Returns the request if the shard at `index` has its keys (`ranges`). Otherwise defers it
+    /// until they arrive, or sends it back to the client's core.
     pub fn keep_if_here(
         &mut self,
         index: usize,
@@ -75,8 +75,8 @@ impl Core {
         None
     }
 
-    /// Evaluates a write. The shard owns its keys, and no latch blocks them. A large deletion becomes an operation
-    /// with latches, which takes many turns (R16).
+    /// Evaluates a write whose keys the shard owns and no latch blocks. A large deletion becomes a
+    /// latched operation that takes many turns (R16).
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.accept_writes() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
@@ -115,7 +115,7 @@ impl Core {
         self.respond_to_write(index, origin, outcome, current.max(self.control.newest_lease_end()));
     }
 
-    /// Lets the answer wait for its gate (R1): its own revision, or the highest one that it may
+    /// Queues the reply behind its gate (R1): its own revision, or the highest one that it may
     /// depend on.
     fn respond_to_write(
         &mut self,
@@ -136,8 +136,8 @@ impl Core {
     }
 }
 
-/// Whether a write can read all blocks of the checkpoint that it needs. Must be checked before the
-/// write takes a revision.
+/// Whether all checkpoint blocks that a write needs are readable. Must be checked before the write
+/// takes a revision.
 fn is_readable(shard: &Shard, request: &Request) -> bool {
     match request {
         Request::Put(put) => shard.store().touch_key(&put.key).is_ok(),
@@ -146,7 +146,7 @@ fn is_readable(shard: &Shard, request: &Request) -> bool {
     }
 }
 
-/// All keys that a request names.
+/// All key ranges that a request touches.
 pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
     match request {
         Request::Put(put) => vec![KeyRange::single(&put.key)],
@@ -173,24 +173,24 @@ pub fn leases_of(request: &Request) -> Vec<LeaseId> {
     }
 }
 
-/// A delete as a transaction of one operation.
+/// Wraps a delete in a single-operation transaction.
 pub fn as_txn(delete: pb::DeleteRangeRequest) -> pb::TxnRequest {
     let op = pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
     pb::TxnRequest { success: vec![op], ..Default::default() }
 }
 
-/// Turns the answer to [`as_txn`] into the answer to the delete.
+/// Converts the result of [`as_txn`] back into the delete's result.
 fn unwrap_delete(outcome: Outcome) -> Outcome {
     Outcome { reply: delete_reply(outcome.reply), revision: outcome.revision }
 }
 
 pub fn delete_reply(reply: Reply) -> Reply {
-    let Reply::Txn(mut txn) = reply else { unreachable!("a transaction answers a transaction") };
+    let Reply::Txn(mut txn) = reply else { unreachable!("a transaction has a transaction reply") };
     match txn.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseDeleteRange(mut delete)) => {
             delete.header = None;
             Reply::DeleteRange(delete)
         }
-        other => unreachable!("{other:?} is not the answer to a delete"),
+        other => unreachable!("{other:?} is not a delete response"),
     }
 }

@@ -1,36 +1,34 @@
-//! On the core of lane 0: directs the transfer of the leadership.
+//! The coordinator's side of a leadership transfer.
 
 use super::Message;
 use crate::engine::control::full_disks::FullDisks;
 use crate::engine::{Core, Effects, Note};
 
-/// The longest time for the answers to earlier requests. Then their clients are told that the
-/// leader has changed.
+/// How long to wait for earlier requests to drain. The rest fail with "leader changed".
 const WITHIN_MS: u64 = 1000;
 
-/// A member leads for at least this time, even if its disk is slow. So the leadership does not go back
-/// and forth if disks are slow by turns.
-const LEADS_MS: u64 = 10_000;
+/// A slow disk triggers a transfer only after leading this long, so that leadership does not flap
+/// when disks are intermittently slow.
+const MIN_TENURE_MS: u64 = 10_000;
 
-/// On the coordinator of the leader.
+/// The leader's transfer state.
 #[derive(Default)]
 pub struct LeaderTransfer {
-    /// The transfer in progress, if any.
     progress: Option<TransferProgress>,
-    /// When this member began to serve as the leader.
+    /// When this member started serving as leader.
     leads_since_ms: u64,
 }
 
 struct TransferProgress {
-    /// The new leader; `None` for the voter with the most entries.
+    /// The target, or `None` for the voter with the most entries.
     to: Option<u64>,
     by_ms: u64,
-    /// How many cores have answered all earlier requests.
+    /// The number of cores that have drained.
     drained: u16,
 }
 
 impl LeaderTransfer {
-    /// This member begins to serve as the leader.
+    /// Called on becoming leader.
     pub fn begin(&mut self, core: &Core) {
         self.leads_since_ms = core.now_ms();
     }
@@ -39,8 +37,8 @@ impl LeaderTransfer {
         self.progress.is_none()
     }
 
-    /// In `term`, a core has found that the disk of this member hangs or is much slower than those of these other
-    /// voters. One of them shall lead.
+    /// Handles a core's report from `term` that the local disk has stalled or is much slower than
+    /// those of the `faster` voters, by handing leadership to one of them.
     pub fn disk_behind(
         &mut self,
         core: &mut Core,
@@ -56,9 +54,11 @@ impl LeaderTransfer {
         let others = group.followers().filter(|(member, _)| faster.contains(member));
         let Some((to, _)) = others.max_by_key(|(_, matched)| *matched) else { return };
         if hangs {
-            core.give_up_lead(Some(to), "a write to its disk hangs", fx);
+            core.give_up_lead(Some(to), "a write to its disk has stalled", fx);
             self.progress = None;
-        } else if self.is_idle() && core.leads() && core.now_ms() >= self.leads_since_ms + LEADS_MS
+        } else if self.is_idle()
+            && core.leads()
+            && core.now_ms() >= self.leads_since_ms + MIN_TENURE_MS
         {
             core.order.leader().hand_to(Some(to));
         } else {
@@ -68,7 +68,7 @@ impl LeaderTransfer {
         core.want_turn();
     }
 
-    /// One more core has answered all earlier requests.
+    /// Counts a core that has drained.
     pub fn core_drained(&mut self, core: &mut Core) {
         if let Some(progress) = &mut self.progress {
             progress.drained += 1;
@@ -76,7 +76,7 @@ impl LeaderTransfer {
         }
     }
 
-    /// Continues with a transfer, or begins one if it was requested. Returns whether one has begun.
+    /// Advances a transfer, or starts one if requested. Returns whether one just started.
     pub fn proceed(&mut self, core: &mut Core, disks: &FullDisks, fx: &mut Effects) -> bool {
         if let Some(to) = core.order.leader().take_successor()
             && core.leads()
@@ -93,7 +93,7 @@ impl LeaderTransfer {
         if *drained < core.core_count && !is_late {
             return false;
         }
-        // The chosen member may have been removed meanwhile, or its disk hangs.
+        // The target may have been removed meanwhile, or its disk may have stalled.
         let last = core.lanes[0].group.last_index();
         let chosen =
             successor(core, disks, *to).filter(|(_, matched)| !is_late || *matched == last);
@@ -102,8 +102,8 @@ impl LeaderTransfer {
             return false;
         }
         let reason = match to {
-            Some(_) => "it was asked to pass the lead on",
-            None => "it stops, or is to be removed",
+            Some(_) => "it was asked to transfer leadership",
+            None => "it is stopping or being removed",
         };
         core.give_up_lead(successor.map(|(member, _)| member), reason, fx);
         self.progress = None;
@@ -111,9 +111,9 @@ impl LeaderTransfer {
     }
 }
 
-/// The other voter with the most entries, and the index of the last one; with `to` only that
-/// member. A voter whose disk is full comes after those that have nearly all entries, too. `None` if
-/// no such member can be elected.
+/// Picks the other voter with the most entries, or exactly `to` if given, and returns it with its
+/// last index. Voters that are caught up, responsive and have disk space are preferred. `None` if
+/// there is no such voter.
 fn successor(core: &Core, disks: &FullDisks, to: Option<u64>) -> Option<(u64, u64)> {
     let group = &core.lanes[0].group;
     let others = group

@@ -1,14 +1,16 @@
-//! While this member leads: finds out whether its disk hangs, or is much slower than those of the other voters.
+//! Detects on the leader whether its disk has stalled or is much slower than the other voters'
+//! disks.
 //!
-//! A follower acknowledges an entry when the entry is durable there. So the leader compares the time that its own log
-//! needs with the time until a quorum of the *other* voters has acknowledged the same entry. That quorum could commit
-//! writes without this member, but this member cannot: it answers a write only when it has the record itself.
+//! A follower acknowledges an entry once it is durable there. The leader therefore compares its own
+//! write latency with the time until a quorum of the *other* voters acknowledges the same entry.
+//! That quorum could commit writes without this member, but this member acknowledges a write only
+//! once it is on its own disk.
 //!
 //! ```text
 //! entry  logged     a quorum of the others   durable here
 //!    70    0 ms                       2 ms         330 ms   slow: another member should lead
 //!    71  400 ms                     740 ms         735 ms   all disks are slow: nobody is better
-//!    72  800 ms                     802 ms              -   after an election timeout: the disk hangs
+//!    72  800 ms                     802 ms              -   after an election timeout: the disk has stalled
 //! ```
 
 use super::Message;
@@ -16,42 +18,42 @@ use crate::engine::{Core, Effects, LaneState};
 use crate::keys::CoreId;
 use crate::lane::Group;
 
-/// The disk of this member is slow for an entry if it needs so many times as long as the others, and so much longer.
+/// An entry counts as slow if the local disk takes at least `SLOWER_TIMES` as long as the others
+/// and at least `SLOWER_MS` longer.
 const SLOWER_TIMES: u64 = 4;
 const SLOWER_MS: u64 = 50;
 
-/// The time between two comparisons. With fewer writes there are fewer comparisons.
+/// Minimum interval between two comparisons.
 const COMPARE_MS: u64 = 100;
 
-/// The disk of this member is slow if so many more entries were slow than not, of the last ones. A few slow writes
-/// mean nothing.
+/// The disk counts as slow once recent slow entries outnumber the others by this many. A few slow
+/// writes are just noise.
 const SLOW_ENTRIES: u32 = 10;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct DiskComparison {
     compared: Option<ComparedEntry>,
     next_ms: u64,
     /// Slow entries minus the others, between 0 and [`SLOW_ENTRIES`].
     slow_entries: u32,
-    /// The other voters that had the last slow entry early.
+    /// The other voters that acknowledged the last slow entry first.
     faster: Vec<u64>,
 }
 
-/// An entry that was logged and is not durable here yet.
+/// A sampled entry that is logged but not yet durable locally.
 struct ComparedEntry {
-    /// The place of its lane in [`Core::lanes`].
+    /// Its lane's position in [`Core::lanes`].
     lane_index: usize,
     index: u64,
     /// The turn in which it was logged.
     turn: u64,
     logged_ms: u64,
-    /// How long a quorum of the other voters has needed.
+    /// How long a quorum of the other voters took.
     others_ms: Option<u64>,
 }
 
 impl DiskComparison {
-    /// An entry of a lane that this member leads is logged in this turn.
+    /// Samples an entry that this leader logged in this turn, if a comparison is due.
     pub fn logged(&mut self, lane_index: usize, index: u64, turn: u64, now_ms: u64) {
         if self.compared.is_none() && now_ms >= self.next_ms {
             let (logged_ms, others_ms) = (now_ms, None);
@@ -59,7 +61,7 @@ impl DiskComparison {
         }
     }
 
-    /// Called in each turn, when the acknowledgements of other members have been processed.
+    /// Called every turn, after processing the peers' acknowledgements.
     pub fn observe(&mut self, core: &Core) {
         if let Some(entry) = &mut self.compared
             && entry.others_ms.is_none()
@@ -71,7 +73,7 @@ impl DiskComparison {
         }
     }
 
-    /// The records of `turn` and of all turns before it are durable here.
+    /// Called when all records up to and including `turn` are durable locally.
     pub fn persisted(&mut self, turn: u64, now_ms: u64) {
         let Some(entry) = self.compared.take_if(|entry| entry.turn <= turn) else { return };
         self.next_ms = now_ms + COMPARE_MS;
@@ -85,8 +87,8 @@ impl DiskComparison {
         };
     }
 
-    /// Called at each tick of the Raft clock: tells the coordinator if another member should lead. `hangs` is whether a
-    /// write has not ended within an election timeout.
+    /// Notifies the coordinator if another member should lead. Called on every Raft tick. `hangs`
+    /// is set if no write has completed within an election timeout.
     pub fn tick(&self, core: &mut Core, hangs: bool, fx: &mut Effects) {
         let leading = |state: &&LaneState| state.group.is_leader();
         let mut lanes = core.lanes.iter().filter(leading);
@@ -107,18 +109,18 @@ impl DiskComparison {
         }
     }
 
-    /// The epoch has ended.
+    /// Called when the epoch ends.
     pub fn leave(&mut self) {
         *self = DiskComparison::default();
     }
 }
 
-/// The other voters that have the entry at `index`, if they are a quorum without this member.
+/// The other voters that have the entry at `index`, if they form a quorum without this member.
 fn quorum_with(core: &Core, group: &Group, index: u64) -> Option<Vec<u64>> {
     let has_it =
         |(member, matched): &(u64, u64)| *matched >= index && core.members.is_voter(*member);
     let others = || group.followers().filter(has_it);
-    // Most calls end here, without an allocation.
+    // Count first, so that the common case does not allocate.
     (others().count() >= core.members.quorum())
         .then(|| others().map(|(member, _)| member).collect())
 }

@@ -1,22 +1,21 @@
-//! Transfers the leadership to another member, because an operator wants it, this member is about to
-//! stop, or its disk is slow. No request fails, unless its answer takes too long. The messages between
-//! the cores:
+//! Leadership transfer, on an operator's request, at shutdown, or because of a slow disk. No
+//! request fails unless it takes too long to drain. The cores exchange these messages:
 //!
 //! ```text
 //! message        sender     when
-//! HoldRequests   core 0     the transfer begins: all cores hold new requests back
-//! Drained        each core  it has answered all earlier requests
+//! HoldRequests   core 0     the transfer starts: all cores hold new requests back
+//! Drained        each core  it has replied to all earlier requests
 //! ```
 //!
-//! When all cores have done so, or after a second, core 0 tells another voter to stand for election
-//! at once, and steps down. The epoch ends like any other (R6). Each core sends the requests that
-//! it has held back to the new leader.
+//! When all cores have drained, or after a second, core 0 tells another voter to campaign
+//! immediately and steps down. The epoch ends as usual (R6), and each core forwards its held
+//! requests to the new leader.
 //!
-//! A transfer is never cancelled: requests that other members have forwarded meanwhile were
-//! refused, and these members send them again only in a new epoch.
+//! A transfer is never cancelled: requests forwarded meanwhile were rejected, and their senders
+//! only retry in a new epoch.
 //!
-//! If a write to the disk of this member hangs, or one of its [cores stands still](silent_cores), requests get no answer.
-//! So core 0 waits for none, and steps down at once.
+//! If a disk write or [a core](silent_cores) has stalled, requests cannot complete, so core 0 steps
+//! down immediately without draining.
 
 pub mod director;
 pub mod disk_comparison;
@@ -30,21 +29,22 @@ use crate::keys::CoreId;
 
 #[derive(Debug)]
 pub enum Message {
-    /// This member will transfer its leadership. The receiving core holds new requests back, and
-    /// reports when all others are answered (R6).
+    /// A transfer is starting. The receiver holds back new requests and reports when all others
+    /// have been replied to (R6).
     HoldRequests,
-    /// The sending core has answered all requests that it does not hold back.
+    /// The sender has replied to all requests that it is not holding back.
     Drained,
-    /// To the core of lane 0, which leads in this term: the disk of this member is much slower than those of a quorum
-    /// of the other voters.
+    /// To the coordinator, which leads in `term`: this member's disk is much slower than those of a
+    /// quorum of the other voters.
     DiskBehind {
         term: u64,
-        /// Whether a write has not ended within an election timeout.
+        /// Whether no write has completed within an election timeout.
         hangs: bool,
-        /// These voters.
+        /// The voters with faster disks.
         faster: Vec<u64>,
     },
-    /// To the core of lane 0: these members lack much in the lanes of `core`, so they could not lead soon.
+    /// To the coordinator: these members lag far behind in the lanes of `core`, so they could not
+    /// take over quickly.
     Behind { core: CoreId, members: BTreeSet<u64> },
 }
 
@@ -68,23 +68,23 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
     }
 }
 
-/// Chooses among members that could lead equally well: another one in each term, because something that only shows when it
-/// leads may keep one of them from serving.
+/// Breaks ties between equally suitable successors. The choice varies by term, in case one of them
+/// has a fault that only shows when it leads.
 pub fn tie_breaker(member: u64, term: u64) -> u64 {
     (member ^ term).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Called at each tick of the Raft clock while this member leads.
+/// Reports lagging members to the coordinator. Called on each of the leader's Raft ticks.
 pub fn tell_behind(core: &mut Core, fx: &mut Effects) {
-    let lacks_much = |member: &u64| !core.lanes.iter().all(|it| it.group.has_caught_up(*member));
-    let members: BTreeSet<u64> = core.members.others().filter(lacks_much).collect();
+    let is_far_behind = |member: &u64| !core.lanes.iter().all(|it| it.group.has_caught_up(*member));
+    let members: BTreeSet<u64> = core.members.others().filter(is_far_behind).collect();
     if core.note_behind(core.id, &members) {
         core.send(CoreId(0), Message::Behind { core: core.id, members }, fx);
     }
 }
 
 impl Engine {
-    /// Continues a transfer of the leadership, for which all cores must first answer their requests.
+    /// Advances a leadership transfer, which waits for all cores to drain their requests.
     pub(in crate::engine) fn continue_transfer(&mut self, fx: &mut Effects) {
         if self.core.answers.finish_draining() {
             self.core.send(CoreId(0), Message::Drained, fx);

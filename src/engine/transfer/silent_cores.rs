@@ -1,22 +1,22 @@
-//! On the core of lane 0: notices when another core of this member stands still, because something takes its processor, or
-//! it waits for a page of a file on a disk that hangs.
+//! Detects on the coordinator that another core has stalled, for example because it is starved of
+//! CPU or blocked on a page fault on a stalled disk.
 //!
-//! The heartbeats of lane 0 go on then, so no other member would stand for election. But no write can be finished, and no
-//! epoch can begin or end here. So another voter must lead.
+//! Lane 0's heartbeats continue in that case, so no other member would campaign. But no write can
+//! finish and no epoch can start or end here, so another voter must lead.
 
 use super::tie_breaker;
 use crate::engine::{Core, Effects};
 use crate::keys::CoreId;
 
-/// A core stands still when it has not reported its load in so many ticks, which take about 5 s. Not a time, because the
-/// whole member can have been paused.
-const SILENT_TICKS: u32 = 50;
+/// A core counts as stalled after this many ticks (about 5 s) without a load report. Counted in
+/// ticks rather than time, because the whole member may have been paused.
+const STALL_TICKS: u32 = 50;
 
-/// This member gives lane 0 away once in so many ticks. The cores of the others may stand still, too. Not a multiple of the
-/// election timeout, after which raft-rs forgets who has answered.
-const AGAIN_TICKS: u32 = 7;
+/// Minimum ticks between transfers of lane 0, since the peers' cores may be stalled too. Not a
+/// multiple of the election timeout, after which raft-rs resets its activity flags.
+const RETRY_TICKS: u32 = 7;
 
-/// Per core the number of ticks since its last report.
+/// For each core, the ticks since its last load report.
 pub struct SilentCores(Vec<u32>);
 
 impl SilentCores {
@@ -24,20 +24,20 @@ impl SilentCores {
         SilentCores(vec![0; usize::from(core_count)])
     }
 
-    /// A core has reported its load.
+    /// Records a core's load report.
     pub fn heard(&mut self, from: CoreId) {
         self.0[usize::from(from.0)] = 0;
     }
 
-    /// Whether a core stands still.
+    /// Whether any core has stalled.
     pub fn are_any(&self) -> bool {
-        self.0.iter().any(|ticks| *ticks >= SILENT_TICKS)
+        self.0.iter().any(|ticks| *ticks >= STALL_TICKS)
     }
 
-    /// If a core stands still, gives lane 0 to another voter, whatever this member does as its leader.
+    /// If a core has stalled, transfers lane 0 to another voter without draining.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
         self.0.iter_mut().for_each(|ticks| *ticks += 1);
-        let is_due = |ticks: &u32| *ticks >= SILENT_TICKS && ticks.is_multiple_of(AGAIN_TICKS);
+        let is_due = |ticks: &u32| *ticks >= STALL_TICKS && ticks.is_multiple_of(RETRY_TICKS);
         let lane = &core.lanes[0];
         if !self.0.iter().any(is_due) || !lane.group.is_leader() {
             return;
@@ -51,7 +51,7 @@ impl SilentCores {
             (core.has_caught_up(member), matched, tie_breaker(member, term))
         };
         if let Some((to, _)) = others.max_by_key(rank) {
-            core.give_up_lead(Some(to), "one of its cores stands still", fx);
+            core.give_up_lead(Some(to), "one of its cores has stalled", fx);
         }
     }
 }
