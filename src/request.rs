@@ -1,5 +1,5 @@
-//! Requests to the engine, and its answers. Requests have passed the checks of `api::check`: they are
-//! well-formed, so only the state of the store can be a reason to refuse them.
+//! The engine's requests and replies. Requests have passed `api::check` and are well-formed, so
+//! only the state of the store can cause a rejection.
 
 mod slice;
 
@@ -17,144 +17,136 @@ use crate::txn::{Refusal, cost};
 
 pub use slice::{Between, LongRange, ReadLimits, Slice, SliceOutput, Sliced};
 
-/// Identifies a request on the core of its connection, with the permit to carry it out.
+/// Identifies a request on its connection's core, and carries its permit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId {
-    /// Never used twice.
+    /// Never reused.
     pub number: u64,
-    /// Checked again where the request is carried out.
+    /// Checked again where the request is executed.
     pub permit: Permit,
 }
 
 impl RequestId {
-    /// For requests of the member itself.
+    /// An ID for a request that the member issues itself.
     #[must_use]
     pub fn of_member(number: u64) -> RequestId {
         RequestId { number, permit: Permit::MEMBER }
     }
 }
 
-/// A request that has one answer.
+/// A unary request to the engine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// Read keys. The read is linearizable (R7), unless the client asks for a serializable one.
+    /// Read keys. Linearizable (R7) unless the client asks for a serializable read.
     Range(pb::RangeRequest),
-    /// Read the next part of a range that is too long to be read at once.
+    /// Read the next part of a range that is too large for one step.
     Slice(Box<Slice>),
-    /// Write a key.
     Put(pb::PutRequest),
-    /// Delete the keys of a range in one revision.
+    /// Delete a range of keys in one revision.
     DeleteRange(pb::DeleteRangeRequest),
-    /// A transaction.
     Txn(pb::TxnRequest),
     /// Compact the history below `revision`.
     Compact {
         /// The oldest revision that stays readable.
         revision: i64,
-        /// Whether to answer only when the old versions are removed.
+        /// Whether to reply only once the old versions are removed.
         physical: bool,
     },
-    /// Grant a lease.
     LeaseGrant {
-        /// The lease, never 0.
+        /// Never 0.
         id: LeaseId,
-        /// Time to live in seconds, already raised to the minimum.
+        /// The TTL in seconds, already raised to the minimum.
         ttl_s: i64,
     },
-    /// End a lease and delete its keys in one revision.
+    /// Revoke a lease and delete its keys in one revision.
     LeaseRevoke {
-        /// The lease.
         id: LeaseId,
-        /// The request is refused if the lease has one of these keys.
+        /// The request is rejected if the lease has any of these keys.
         forbidden: Arc<Forbidden>,
     },
-    /// Renew leases for their whole time to live.
+    /// Renew leases to their full TTL.
     LeaseKeepAlive {
-        /// The leases; the same one may occur more than once.
+        /// May contain duplicates.
         ids: Vec<LeaseId>,
     },
-    /// Return the remaining time of a lease.
+    /// Return a lease's remaining TTL.
     LeaseTimeToLive {
-        /// The lease.
         id: LeaseId,
-        /// Whether to return its keys, too.
+        /// Whether to also return its keys.
         keys: bool,
     },
     /// List all leases.
     LeaseLeases,
     /// Check that none of the leases has a forbidden key.
     CheckLeaseKeys {
-        /// The leases; `None` for all.
+        /// `None` checks all leases.
         leases: Option<Vec<LeaseId>>,
-        /// The keys.
         forbidden: Arc<Forbidden>,
     },
-    /// Compute the digest of etcd's HashKV.
+    /// Compute etcd's HashKV digest.
     HashKv {
-        /// Compute the digest at this revision; 0 is the current one.
+        /// 0 means the current revision.
         revision: i64,
     },
-    /// Return the digest of another member, as [`Request::HashKv`] there.
+    /// Run [`Request::HashKv`] on another member.
     PeerHash {
-        /// The member.
         member: u64,
-        /// The revision, which this member has reached.
+        /// A revision that this member has reached.
         revision: i64,
-        /// How long the other member may take, in milliseconds.
+        /// The timeout.
         within_ms: u64,
     },
     /// Compute the digest of the whole store.
     Hash,
-    /// List alarms, raise one or end one. The action is one that etcd knows.
+    /// List, raise or clear alarms. The action has been validated.
     Alarm(pb::AlarmRequest),
     /// Change users or roles.
     Auth {
-        /// The caller, who must have the role root.
+        /// The caller, who must have the root role.
         by: Option<Principal>,
-        /// The change.
         command: auth::Command,
     },
-    /// Answer when a durable checkpoint contains everything that was acknowledged before.
+    /// Reply once a durable checkpoint contains everything acknowledged so far.
     Checkpoint,
-    /// Tell all members the name and the client URLs of a member. The other fields have their defaults.
+    /// Publish a member's name and client URLs. The other fields have their defaults.
     Publish(pb::Member),
-    /// Let the cluster go back to an older release.
+    /// Downgrade the cluster to an older release.
     Downgrade {
-        /// The release; `None` if the cluster shall not go back any more.
+        /// `None` cancels the downgrade.
         to: Option<Release>,
     },
-    /// Return what `Maintenance.Status` reports of the engine.
+    /// Return the engine's part of `Maintenance.Status`.
     Status,
     /// Add, remove or change a member.
     Members(MemberChange),
-    /// Return the current revision, after the leader has confirmed that it leads (R7).
+    /// Return the current revision, once the leader has confirmed its leadership (R7).
     ReadIndex,
     /// Return the revision that this member has reached, for a serializable read.
     Watermark,
-    /// Write the next revisions of the cluster that this one follows. Only the leader does that.
+    /// Write the source cluster's next revisions on a standby. Leader only.
     Import(Box<Import>),
 }
 
-/// Revisions of another cluster, with the changes of each one in their order.
+/// A batch of consecutive revisions from the source cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Import {
-    /// The epoch in which the caller began to follow. In any other, nothing is written.
+    /// The epoch in which the caller started replicating. The import is rejected in any other.
     pub epoch: Epoch,
-    /// The revision that the first of them must get here. With any other, nothing is written.
+    /// The first revision's number. The import is rejected unless this is the next revision here.
     pub first: Revision,
-    /// What each revision has changed.
+    /// Each revision's changes, in order.
     pub revisions: Vec<Chunks>,
-    /// All users and roles, if they have changed there.
+    /// All users and roles, if they have changed on the source.
     pub users: Option<Arc<auth::Store>>,
-    /// Whether they are the last ones: this cluster then serves by itself.
+    /// Whether this is the last import, which promotes the standby.
     pub is_last: bool,
 }
 
 impl Request {
-    /// About how much memory the request and its answer need.
+    /// The approximate memory for the request and its reply.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        /// For a request without keys and values.
+        /// The size of a request without keys and values.
         const LEAST: usize = 256;
         let more = match self {
             Request::Put(put) => put.key.len() + put.value.len() + cost::put_answer(put),
@@ -167,20 +159,18 @@ impl Request {
     }
 }
 
-/// A change of the list of members.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MemberChange {
-    /// Add a member with a new number.
+    /// Add a member with a new ID.
     Add(pb::Member),
-    /// Remove a member.
     Remove(u64),
-    /// Let a learner vote.
+    /// Make a learner a voter.
     Promote(u64),
-    /// Change the peer URLs of a member. The other fields are not used.
+    /// Change a member's peer URLs. The other fields are ignored.
     Update(pb::Member),
 }
 
-/// Why a change of the list of members is refused.
+/// Why a membership change was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the texts say it")]
 pub enum MemberError {
@@ -200,69 +190,61 @@ pub enum MemberError {
     NotEnoughStarted,
 }
 
-/// A successful answer.
+/// A successful reply with its revision.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// `header.revision`: the revision at which the answer is exact.
+    /// `header.revision`: the revision at which the reply is exact.
     pub revision: Revision,
-    /// The result of the request.
     pub reply: Reply,
 }
 
-/// The result of a request. The messages have no headers yet, except for the operations inside a
-/// transaction, whose headers have only their revision.
+/// The result of a request. The messages have no headers yet, except for operations inside a
+/// transaction, whose headers contain only the revision.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// To [`Request::Range`].
     Range(RangeReply),
-    /// To [`Request::Range`] if the range must be read in slices.
+    /// For a [`Request::Range`] that must be read in slices.
     LongRange(LongRange),
-    /// To [`Request::Slice`].
     Slice(Sliced),
-    /// To [`Request::Put`].
     Put(pb::PutResponse),
-    /// To [`Request::DeleteRange`].
     DeleteRange(pb::DeleteRangeResponse),
-    /// To [`Request::Txn`].
     Txn(pb::TxnResponse),
-    /// To [`Request::Compact`], [`Request::LeaseRevoke`], [`Request::CheckLeaseKeys`],
+    /// For [`Request::Compact`], [`Request::LeaseRevoke`], [`Request::CheckLeaseKeys`],
     /// [`Request::Auth`], [`Request::Checkpoint`], [`Request::Publish`], [`Request::ReadIndex`],
     /// [`Request::Watermark`], [`Request::Downgrade`], [`Request::Import`].
     Done,
-    /// To [`Request::LeaseGrant`].
+    /// For [`Request::LeaseGrant`]: the TTL in seconds.
     Ttl(i64),
-    /// To [`Request::LeaseKeepAlive`]: for each lease its seconds, 0 if there is no such lease.
+    /// For [`Request::LeaseKeepAlive`]: each lease's TTL in seconds, or 0 if it does not exist.
     Ttls(Vec<i64>),
-    /// To [`Request::LeaseTimeToLive`].
+    /// For [`Request::LeaseTimeToLive`].
     TimeToLive {
-        /// Seconds left; -1 for no such lease.
+        /// The remaining TTL, or -1 if the lease does not exist.
         ttl_s: i64,
-        /// The whole time to live, as granted; 0 for no such lease.
+        /// The granted TTL, or 0 if the lease does not exist.
         granted_s: i64,
-        /// The keys of the lease in order, if they were asked for.
+        /// The lease's keys in order, if requested.
         keys: Vec<Bytes>,
     },
-    /// To [`Request::LeaseLeases`]: the one that ends first is the first.
+    /// For [`Request::LeaseLeases`], ordered by expiry time.
     Leases(Vec<LeaseId>),
-    /// To [`Request::HashKv`], [`Request::PeerHash`] and [`Request::Hash`].
+    /// For [`Request::HashKv`], [`Request::PeerHash`] and [`Request::Hash`].
     Hash {
-        /// The digest.
         hash: u32,
         /// The revision of the last compaction; -1 if there was none.
         compact_revision: i64,
         /// The revision at which the digest was computed.
         hash_revision: i64,
     },
-    /// To [`Request::Alarm`]: the alarms of the list, or the one that was raised or ended.
+    /// For [`Request::Alarm`]: the listed alarms, or the one that was raised or cleared.
     Alarms(Vec<pb::AlarmMember>),
-    /// To [`Request::Status`].
     Status(StatusReply),
-    /// To [`Request::Members`]: all members in the order of their numbers.
+    /// For [`Request::Members`]: all members, ordered by ID.
     Members(Vec<pb::Member>),
 }
 
 impl Reply {
-    /// Whether this is the kind of answer that the leader gives to a request.
+    /// Whether this is the kind of reply that the leader gives to `request`.
     #[must_use]
     pub fn answers(&self, request: &Request) -> bool {
         match request {
@@ -285,7 +267,7 @@ impl Reply {
             | Request::Import(_)
             | Request::Publish(_)
             | Request::Downgrade { .. } => matches!(self, Reply::Done),
-            // Members do not forward these, or take only the revision of the answer.
+            // These are never forwarded, or only the reply's revision is used.
             Request::Range(_)
             | Request::Slice(_)
             | Request::Hash
@@ -298,11 +280,11 @@ impl Reply {
     }
 }
 
-/// The answer to a range, values already encoded.
+/// The reply to a range request, with its rows already encoded.
 #[derive(Clone, Debug, Default)]
 pub struct RangeReply {
-    /// The `kvs` fields of a `RangeResponse` in protobuf encoding (tag 2, length, `KeyValue`), one
-    /// after the other. They are copied into the response without being parsed.
+    /// The concatenated protobuf `kvs` fields of a `RangeResponse` (tag 2, length, `KeyValue`).
+    /// They are copied into the response without parsing.
     pub kvs: BytesMut,
     /// Whether there are more keys than the limit allows.
     pub more: bool,
@@ -310,66 +292,64 @@ pub struct RangeReply {
     pub count: i64,
 }
 
-/// The state of the engine.
+/// The engine's part of a status response.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StatusReply {
     /// Bytes allocated for keys, values and their versions.
     pub db_bytes: i64,
     /// The part of `db_bytes` that is not garbage.
     pub db_in_use_bytes: i64,
-    /// The Raft term of lane 0.
+    /// Lane 0's Raft term.
     pub raft_term: u64,
-    /// Entries appended, all lanes together.
+    /// Entries appended, summed over all lanes.
     pub raft_index: u64,
-    /// Entries applied, all lanes together.
+    /// Entries applied, summed over all lanes.
     pub raft_applied_index: u64,
-    /// The leader; 0 if this member knows none.
+    /// The leader's ID, or 0 if unknown.
     pub leader: u64,
-    /// Whether the disk of the member that answers is full.
+    /// Whether this member's disk is full.
     pub is_disk_full: bool,
-    /// Whether the member that answers has data that the release to which the cluster goes back cannot read.
+    /// During a downgrade, whether this member has data that the older release cannot read.
     pub has_newer_formats: bool,
-    /// The alarms that are raised, by kind and member.
+    /// The active alarms, by kind and member.
     pub alarms: Vec<pb::AlarmMember>,
-    /// All members in the order of their numbers, with their data of [`Request::Publish`].
+    /// All members, ordered by ID, with their [`Request::Publish`] data.
     pub members: Vec<pb::Member>,
 }
 
-/// Why a request failed. It has changed nothing, except after [`Error::LeaderChanged`] and
-/// [`Error::Timeout`], where that is unknown.
+/// Why a request failed. It changed nothing, except that the outcome is unknown after
+/// [`Error::LeaderChanged`] and [`Error::Timeout`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
-    /// The state of the store does not allow it.
+    /// The state of the store does not allow the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The list of members cannot be changed like this.
+    /// The membership change is invalid.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// The caller has no permission, or users and roles do not allow the change.
+    /// The caller lacks permission, or the change to users and roles is invalid.
     #[error(transparent)]
     Auth(#[from] auth::Refusal),
-    /// A grant names a lease that exists.
     #[error("lease already exists")]
     LeaseExists,
-    /// The store is full: the alarm `NOSPACE` is raised.
+    /// The `NOSPACE` alarm is raised.
     #[error("database space exceeded")]
     NoSpace,
-    /// The store is damaged: the alarm `CORRUPT` is raised.
+    /// The store is corrupt: the `CORRUPT` alarm is raised.
     #[error("corrupt cluster")]
     Corrupt,
-    /// Too many requests wait already.
+    /// Too many requests are already pending.
     #[error("too many requests")]
     TooManyRequests,
-    /// The member does not serve, or does not know a leader.
+    /// The member is not serving, or knows no leader.
     #[error("no leader")]
     NoLeader,
-    /// The epoch ended before the request was finished. A write may be committed or not.
+    /// The epoch ended before the request finished. A write may or may not be committed.
     #[error("leader changed")]
     LeaderChanged,
-    /// The member is stopping.
     #[error("server stopped")]
     Stopped,
-    /// The answer came too late. A write may be committed or not.
+    /// A write may or may not be committed.
     #[error("request timed out")]
     Timeout,
 }

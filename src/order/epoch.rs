@@ -1,33 +1,32 @@
-//! The revision at which a new epoch begins (R5), and which records of earlier epochs it voids. Only
-//! arithmetic on numbers that the lanes report; the protocol is in `engine::epoch`.
+//! Computes the revision from which a new epoch resumes (R5), and which records of earlier epochs
+//! it voids. This is only arithmetic; the protocol is in `engine::epoch`.
 //!
-//! The *cut* of an epoch is that revision, P. A [`Cut`] of a checkpoint is something else: an entry of a lane.
+//! That resume revision, P, is called the epoch's `cut` in the code. It is unrelated to a
+//! checkpoint's [`Cut`], which is an entry in a lane.
 
 use crate::keys::{LaneId, Revision};
 use crate::lane::Cut;
 
-/// The number of an epoch: the term of lane 0. 0 means none.
+/// An epoch's number, which is lane 0's term. 0 means none.
 pub type Epoch = u64;
 
 /// The record that a leader commits in lane 0 before it serves clients.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EpochRecord {
-    /// The epoch that begins.
     pub epoch: Epoch,
     /// P: the highest revision such that all revisions up to it are committed.
     pub cut: Revision,
-    /// Per lane the index and term of the entry that opens the epoch there: entries with a lower term belong
-    /// to earlier epochs.
+    /// For each lane, the index and term of the entry that opens the epoch. Entries with a lower
+    /// term belong to earlier epochs.
     pub barriers: Vec<(u64, u64)>,
 }
 
-/// An epoch record contradicts the one before it.
+/// An epoch record contradicts its predecessor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("epoch {epoch} cannot follow epoch {last}")]
 pub struct OutOfOrder {
-    /// The epoch of the record.
     pub epoch: Epoch,
-    /// The epoch of the record before it.
+    /// The predecessor's epoch.
     pub last: Epoch,
 }
 
@@ -36,11 +35,9 @@ pub struct OutOfOrder {
 pub struct Epochs(Vec<EpochRecord>);
 
 impl Epochs {
-    /// Adds the newest epoch, unless it was added before.
-    ///
-    /// # Errors
-    /// [`OutOfOrder`] if its number is not above the last one, or its cut is lower: clients may have seen
-    /// everything up to the earlier cut, so nothing there can become void.
+    /// Appends an epoch, unless it equals the last one. Fails if its number is not higher or its
+    /// resume revision is lower: clients may have seen everything up to the earlier one, so none of
+    /// that may become void.
     pub fn push(&mut self, epoch: EpochRecord) -> Result<(), OutOfOrder> {
         match self.0.last() {
             Some(last) if *last == epoch => return Ok(()),
@@ -52,15 +49,14 @@ impl Epochs {
         Ok(())
     }
 
-    /// The newest epoch.
     #[must_use]
     pub fn last(&self) -> Option<&EpochRecord> {
         self.0.last()
     }
 
-    /// Records of `lane` that were proposed in `term` are void if their revision or stamp is above this limit;
-    /// `None` if none is void. It is the cut of the first epoch with a higher term there, since cuts only grow.
-    /// O(log epochs).
+    /// Returns the limit above which the revisions and stamps proposed in `lane` during `term` are
+    /// void, or `None` if none are. This is the resume revision of the first epoch with a higher
+    /// term in that lane, since those only grow. O(log epochs).
     #[must_use]
     pub fn limit(&self, lane: LaneId, term: u64) -> Option<Revision> {
         let lane_at = usize::from(lane.0);
@@ -70,8 +66,8 @@ impl Epochs {
         self.0.get(behind).map(|epoch| epoch.cut)
     }
 
-    /// Removes epochs that can void nothing above the cuts of a checkpoint: no lane has entries of older terms
-    /// there. The newest epoch always stays.
+    /// Removes the epochs that cannot void anything after a checkpoint's `cuts`, because no lane
+    /// has older-term entries there. The latest epoch is always kept.
     pub fn prune(&mut self, cuts: &[Cut]) {
         let needed = |epoch: &EpochRecord| {
             let mut barriers = epoch.barriers.iter().zip(cuts);
@@ -93,7 +89,7 @@ impl Epochs {
 pub struct Runs(Vec<(Revision, Revision)>);
 
 impl Runs {
-    /// Adds a revision. Returns false, and adds nothing, if it is not above all that were added before.
+    /// Adds a revision. Returns false and adds nothing unless it is higher than all earlier ones.
     #[must_use]
     pub fn push(&mut self, revision: Revision) -> bool {
         match self.0.last_mut() {
@@ -104,20 +100,18 @@ impl Runs {
         true
     }
 
-    /// The lowest revision.
     #[must_use]
     pub fn first(&self) -> Option<Revision> {
         self.0.first().map(|(first, _)| *first)
     }
 
-    /// The highest revision.
     #[must_use]
     pub fn last(&self) -> Option<Revision> {
         self.0.last().map(|(_, last)| *last)
     }
 
-    /// Adds the revisions of `others` up to `limit`. Returns false, and adds nothing, if they are not above all
-    /// that were added before.
+    /// Adds the revisions of `others` up to `limit`. Returns false and adds nothing unless they are
+    /// higher than all earlier ones.
     #[must_use]
     pub fn append(&mut self, others: &Runs, limit: Revision) -> bool {
         let kept = others.0.iter().take_while(|(first, _)| *first <= limit);
@@ -133,7 +127,7 @@ impl Runs {
     }
 }
 
-/// P of R5: the highest revision such that the lanes have all revisions above `base` up to it.
+/// Computes P (R5): the end of the gap-free sequence of revisions that the lanes hold after `base`.
 /// O(runs · lanes).
 #[must_use]
 pub fn cut(base: Revision, lanes: &[Runs]) -> Revision {
@@ -166,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cut_is_the_longest_prefix_without_a_gap() {
+    fn the_resume_revision_ends_the_longest_gap_free_prefix() {
         assert_eq!(cut(Revision(1), &[runs(&[]), runs(&[])]), Revision(1));
         assert_eq!(cut(Revision(1), &[runs(&[2, 4]), runs(&[3, 6])]), Revision(4));
         assert_eq!(cut(Revision(1), &[runs(&[3, 4])]), Revision(1));
@@ -181,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_of_a_lane_are_joined_without_what_is_void() {
+    fn appending_runs_skips_void_revisions() {
         let mut all = runs(&[2, 3]);
         assert!(all.append(&runs(&[4, 5, 7, 8, 9, 12]), Revision(8)));
         assert_eq!(all, runs(&[2, 3, 4, 5, 7, 8]));
@@ -192,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn epochs_follow_each_other_and_never_cut_lower() {
+    fn epochs_ascend_and_never_lower_the_resume_revision() {
         let epoch = |epoch, cut| EpochRecord { epoch, cut: Revision(cut), barriers: vec![] };
         let mut epochs = Epochs::default();
         assert_eq!(epochs.push(epoch(3, 10)), Ok(()));
@@ -216,11 +210,11 @@ mod tests {
         epochs.prune(&[cut(5), cut(3)]);
         assert_eq!(epochs.0, [epoch(4), epoch(5)]);
         epochs.prune(&[cut(5), cut(5)]);
-        assert_eq!(epochs.0, [epoch(5)], "the newest one always stays");
+        assert_eq!(epochs.0, [epoch(5)], "the latest one always stays");
     }
 
     #[test]
-    fn only_older_records_above_the_cut_are_void() {
+    fn only_older_records_above_the_resume_revision_are_void() {
         let record = EpochRecord { epoch: 3, cut: Revision(10), barriers: vec![(7, 3), (9, 4)] };
         let mut epochs = Epochs::default();
         epochs.push(record).expect("the first");

@@ -1,12 +1,12 @@
-//! The leader of the cluster, for all threads of a member. The core of lane 0 updates it in each turn. No other data
-//! depends on it, so every access is relaxed.
+//! The current leader, shared by all of a member's threads. The coordinator updates it every turn.
+//! No other data depends on it, so all accesses are relaxed.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// In `successor`: any member.
+/// A `successor` value that means any member.
 const ANY: u64 = u64::MAX;
 
-/// See the module's documentation. Members are named by their Raft numbers; 0 means none.
+/// The leader and any pending transfer request. Members are Raft IDs; 0 means none.
 #[derive(Debug, Default)]
 pub struct Leader {
     id: AtomicU64,
@@ -21,13 +21,14 @@ impl Leader {
         Some(self.id.load(Relaxed)).filter(|id| *id != 0)
     }
 
-    /// How often this member has seen a new leader. A leader that comes back after there was none counts again.
+    /// The number of leader changes seen. A leader that returns after a leaderless period counts
+    /// again.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes.load(Relaxed)
     }
 
-    /// Sets the leader. Only the core of lane 0 calls this.
+    /// Only the coordinator calls this.
     pub fn set(&self, leader: Option<u64>) {
         let id = leader.unwrap_or(0);
         if self.id.load(Relaxed) != id {
@@ -36,17 +37,16 @@ impl Leader {
         }
     }
 
-    /// Asks this member to transfer its leadership to `member`, or with `None` to the follower with the most entries.
-    /// The core of lane 0 does so in its next turn, if it leads.
+    /// Requests a leadership transfer to `member`, or with `None` to the follower with the most
+    /// entries. If this member leads, the coordinator starts it in its next turn.
     pub fn hand_to(&self, member: Option<u64>) {
         self.successor.store(member.unwrap_or(ANY), Relaxed);
     }
 
-    /// Takes the request of [`Leader::hand_to`], if there is one, with the member that it names.
+    /// Takes the pending [`Leader::hand_to`] request, if any.
     #[must_use]
     pub fn take_successor(&self) -> Option<Option<u64>> {
-        // This runs in every turn, and there is rarely a request. So check with a load before the more expensive
-        // swap.
+        // This runs every turn and requests are rare, so try a load before the more expensive swap.
         if self.successor.load(Relaxed) == 0 {
             return None;
         }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_comes_back_is_a_change() {
+    fn a_returning_leader_counts_as_a_change() {
         let leader = Leader::default();
         for (id, changes) in [(None, 0), (Some(7), 1), (Some(7), 1), (None, 1), (Some(7), 2)] {
             leader.set(id);

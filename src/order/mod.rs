@@ -1,5 +1,5 @@
-//! The global order of revisions over all lanes: the counter, the watermark, and which revisions a new
-//! epoch voids. It handles only numbers, and does not know what a revision contains.
+//! The global order of revisions across lanes: the counter, the watermark, and which revisions a
+//! new epoch voids. It deals only in numbers and does not know what a revision contains.
 
 pub mod epoch;
 pub mod leader;

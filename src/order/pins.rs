@@ -1,28 +1,28 @@
-//! Revisions that are being read for longer than one turn of a core. Garbage collection and checkpoints keep
-//! every version that such a reader can see. This module does not know which keys are read, or for how long.
+//! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
+//! every version visible at a pinned revision. This module does not know which keys are read, or
+//! for how long.
 
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use crate::keys::Revision;
 
-/// A revision that stays readable as long as this, or a clone of it, lives.
+/// Keeps a revision readable until the last clone is dropped.
 pub type Pin = Arc<Revision>;
 
-/// The pinned revisions of a member. Only long reads and garbage collection take the lock, so it is rarely
-/// contended.
+/// A member's pinned revisions. Only multi-turn reads and garbage collection take the lock, so it
+/// is rarely contended.
 #[derive(Debug, Default)]
 pub struct Pins(Mutex<PinState>);
 
 #[derive(Debug, Default)]
 struct PinState {
     pinned: Vec<Weak<Revision>>,
-    /// Versions that only readers below this revision can see may have been removed on some core.
+    /// Versions visible only below this revision may have been removed on some core.
     collected: Revision,
 }
 
 impl Pins {
-    /// Pins revision `at`: all versions that a reader at `at` can see are kept. Returns `None` if some of
-    /// them may be removed already.
+    /// Keeps all versions visible at revision `at`. Returns `None` if some may already be removed.
     #[must_use]
     pub fn pin(&self, at: Revision) -> Option<Pin> {
         let mut state = self.lock();
@@ -35,9 +35,8 @@ impl Pins {
         Some(pin)
     }
 
-    /// Returns the revision up to which the caller may collect garbage: `upto`, or the lowest pinned
-    /// revision if that is lower. Versions that only readers below the returned revision can see may then be
-    /// removed, so [`Pins::pin`] refuses lower revisions from now on.
+    /// Returns the revision up to which the caller may collect garbage: the lower of `upto` and the
+    /// lowest pin. From now on, [`Pins::pin`] rejects revisions below it.
     #[must_use]
     pub fn limit_collection(&self, upto: Revision) -> Revision {
         let mut state = self.lock();
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_pinned_is_not_collected_and_what_is_collected_cannot_be_pinned() {
+    fn pinned_revisions_are_not_collected_and_collected_ones_cannot_be_pinned() {
         let pins = Pins::default();
         assert_eq!(pins.limit_collection(Revision(3)), Revision(3));
         assert_eq!(pins.pin(Revision(2)), None);
@@ -65,7 +64,7 @@ mod tests {
         let seven = pins.pin(Revision(7));
         assert_eq!(pins.limit_collection(Revision(9)), Revision(5));
         drop(five);
-        assert_eq!(pins.limit_collection(Revision(9)), Revision(5), "somebody else reads there");
+        assert_eq!(pins.limit_collection(Revision(9)), Revision(5), "another reader holds a pin");
         drop(again);
         assert_eq!(pins.limit_collection(Revision(9)), Revision(7));
         assert_eq!(pins.pin(Revision(6)), None);
