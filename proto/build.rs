@@ -19,7 +19,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
 
     let descriptors = protox::compile(FILES, ["proto"])?;
-    // Clients do not read source comments, so the published descriptors have none.
+    // Clients do not need source comments, so strip them from the published descriptors.
     let mut bare = descriptors.clone();
     for file in &mut bare.file {
         file.source_code_info = None;
@@ -32,7 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The expression for `METHODS`, in the order of the files and of their services.
+/// Generates the `METHODS` expression, in file and service order.
 fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
     let mut table = String::from("&[\n");
     for file in &descriptors.file {

@@ -1,4 +1,4 @@
-//! The test `tests/frames.rs` with inputs that the fuzzer chooses. `run` builds and starts it.
+//! Fuzz target for the test in `tests/frames.rs`. The `run` script builds and starts it.
 #![no_main]
 
 #[path = "../tests/frames.rs"]

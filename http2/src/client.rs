@@ -1,4 +1,4 @@
-//! A client for gRPC over the sockets of tokio: one connection, many calls. Everything here runs on one thread.
+//! A single-threaded gRPC client that multiplexes calls over one tokio socket.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -15,46 +15,35 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{Connection, End, Gone, Head, Inbox, Limits, Reason};
 
-/// Bytes that are read from a socket at once.
+/// Size of the socket read buffer.
 const READ_BYTES: usize = 64 << 10;
 
-/// Nothing is read while more bytes wait for the server.
+/// Reading pauses while more than this many bytes are waiting to be sent.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// Length of the flag and the length before a message.
+/// Length of a gRPC message prefix: the compression flag and the message length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// Why a call failed. After any error but [`Error::Status`], the server may have carried it out, or not.
+/// Why a call failed. After any error other than [`Error::Status`], the server may or may not have
+/// executed it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The server answered with an error.
+    /// The server returned an error status.
     #[error("{message} (code {code})")]
-    Status {
-        /// The gRPC status code.
-        code: u32,
-        /// The server's message.
-        message: String,
-    },
-    /// The server has ended this call only. With [`Reason::REFUSED_STREAM`] it has not begun it.
+    Status { code: u32, message: String },
+    /// The server reset this call's stream. [`Reason::REFUSED_STREAM`] means the call never
+    /// started.
     #[error("the server has reset the call: {0}")]
     Reset(Reason),
-    /// The connection is lost.
     #[error("the connection broke: {0}")]
     Lost(String),
-    /// The answer is not valid gRPC.
-    #[error("not a gRPC answer: {0}")]
+    #[error("not a gRPC response: {0}")]
     NotGrpc(String),
-    /// A message is longer than is accepted.
     #[error("the server sent a message of {len} bytes; at most {max} are accepted")]
-    TooLong {
-        /// Its length.
-        len: usize,
-        /// The longest one that is accepted.
-        max: usize,
-    },
+    TooLong { len: usize, max: usize },
 }
 
-/// An open connection. Clones are the same. It is closed when all of them and its calls were dropped.
+/// A handle to an open connection. The connection closes once all clones and calls are dropped.
 #[derive(Clone)]
 pub struct Client(Rc<Handle>);
 
@@ -63,29 +52,28 @@ pub struct Client(Rc<Handle>);
 pub struct WeakClient(Weak<Handle>);
 
 impl WeakClient {
-    /// The client, if it is still used.
     #[must_use]
     pub fn upgrade(&self) -> Option<Client> {
         self.0.upgrade().map(Client)
     }
 }
 
-/// Closes the connection when it is dropped.
+/// Closes the connection on drop.
 struct Handle(Rc<Shared>);
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.0.close("nobody uses it");
+        self.0.close("all handles were dropped");
     }
 }
 
 struct Shared {
     connection: RefCell<Connection<Bytes>>,
-    /// Wakes the task that sends.
+    /// Wakes the driver task when there is output.
     sender: Cell<Option<Waker>>,
-    /// Why the connection is lost.
+    /// Why the connection was lost.
     lost: RefCell<Option<String>>,
-    /// When something has arrived for the last time.
+    /// When data was last received.
     heard: Cell<Instant>,
     bytes_max: usize,
 }
@@ -97,9 +85,9 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Begins a connection on `socket`. Its calls make progress while the returned future is polled, which completes when
-    /// the connection is lost. The server may send `window_bytes` on each call before they are read, and messages of
-    /// `bytes_max`.
+    /// Starts a connection on `socket`. The returned future drives all calls and completes when the
+    /// connection is lost. `window_bytes` is the per-call flow-control window, and `bytes_max` the
+    /// largest message accepted.
     pub fn new<S>(
         socket: S,
         window_bytes: u32,
@@ -122,9 +110,9 @@ impl Client {
             heard: Cell::new(Instant::now()),
             bytes_max,
         });
-        let of_task = Rc::clone(&shared);
+        let task_shared = Rc::clone(&shared);
         let task = async move {
-            let mut driver = Driver { socket, shared: of_task, out: Vec::new(), sent: 0 };
+            let mut driver = Driver { socket, shared: task_shared, out: Vec::new(), sent: 0 };
             let (mut buffer, mut inbox) = (vec![0; READ_BYTES], Inbox::default());
             let why = poll_fn(|cx| driver.poll(cx, &mut buffer, &mut inbox)).await;
             driver.shared.lost.replace(Some(why));
@@ -133,11 +121,10 @@ impl Client {
         (Client(Rc::new(Handle(shared))), task)
     }
 
-    /// Starts a call, with its first messages. Waits while the server accepts no more calls. `head` should be the same
-    /// object for equal calls.
+    /// Starts a call and sends its first messages, waiting while the server's stream limit is
+    /// reached. Reuse the same `head` for identical calls so that its encoding is cached.
     ///
-    /// # Errors
-    /// The connection is lost, or the server ends it.
+    /// Fails if the connection is lost or the server is shutting it down.
     pub async fn start(
         &self,
         head: &Rc<Head>,
@@ -154,29 +141,28 @@ impl Client {
         Ok(Call { client: self.clone(), stream, unsent, incoming, received })
     }
 
-    /// Sends a ping. Whatever arrives next is the answer; see [`Client::heard`].
+    /// Sends a ping. Any incoming data counts as the reply; see [`Client::heard`].
     pub fn ping(&self) {
         self.with(Connection::ping);
     }
 
-    /// Calls that have not ended.
     #[must_use]
     pub fn open_calls(&self) -> usize {
         self.shared().connection.borrow().open_streams()
     }
 
-    /// When something has arrived for the last time.
+    /// When data was last received.
     #[must_use]
     pub fn heard(&self) -> Instant {
         self.shared().heard.get()
     }
 
-    /// Ends the connection and all its calls.
+    /// Closes the connection and fails all its calls.
     pub fn close(&self, why: &str) {
         self.shared().close(why);
     }
 
-    /// For tasks that should end with the connection.
+    /// Returns a weak handle, for tasks that should not outlive the connection.
     #[must_use]
     pub fn downgrade(&self) -> WeakClient {
         WeakClient(Rc::downgrade(&self.0))
@@ -222,15 +208,15 @@ struct Driver<S> {
     socket: S,
     shared: Rc<Shared>,
     out: Vec<u8>,
-    /// How much of `out` was sent.
+    /// Bytes of `out` already sent.
     sent: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
-    /// Completes with the reason when the connection is lost.
+    /// Completes with the reason once the connection is lost.
     fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8], inbox: &mut Inbox) -> Poll<String> {
         let text = |error: io::Error| error.to_string();
-        // Registered first, because answers to what is received can be sent at once.
+        // Register first: handling input can produce output immediately.
         self.shared.sender.set(Some(cx.waker().clone()));
         loop {
             if let Some(why) = &*self.shared.lost.borrow() {
@@ -238,7 +224,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
             match self.poll_send(cx) {
                 Poll::Ready(Err(error)) => return Poll::Ready(text(error)),
-                // A server that reads nothing gets no answers to more of its frames.
+                // Backpressure: stop reading from a server that does not read our output.
                 Poll::Pending if self.waiting_bytes() > WAITING_BYTES_MAX => return Poll::Pending,
                 _ => {}
             }
@@ -246,7 +232,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             match ready!(Pin::new(&mut self.socket).poll_read(cx, &mut read)) {
                 Err(error) => return Poll::Ready(text(error)),
                 Ok(()) if read.filled().is_empty() => {
-                    return Poll::Ready("the server has closed it".to_owned());
+                    return Poll::Ready("closed by the server".to_owned());
                 }
                 Ok(()) => {}
             }
@@ -278,7 +264,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             let mut connection = self.shared.connection.borrow_mut();
             connection.progress();
             if connection.output().is_empty() {
-                // TLS may have kept something.
+                // TLS may have buffered data.
                 return Pin::new(&mut self.socket).poll_flush(cx);
             }
             std::mem::swap(connection.output(), &mut self.out);
@@ -286,17 +272,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     }
 }
 
-/// A call: messages in both directions. Dropping it cancels it.
+/// A bidirectional gRPC call. Dropping it cancels the call.
 pub struct Call {
     client: Client,
     stream: u32,
-    /// Messages that wait until those before them were sent, and whether they are the last ones.
+    /// Queued messages, each with its end-of-stream flag.
     unsent: VecDeque<(Bytes, bool)>,
     incoming: Incoming,
     received: Messages,
 }
 
-/// What comes next from the server.
+/// What the call expects next from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Incoming {
     Head,
@@ -311,21 +297,21 @@ impl fmt::Debug for Call {
 }
 
 impl Call {
-    /// Sends messages with their prefixes. If the server does not take them at once, they leave while [`Call::next`] is
-    /// polled.
+    /// Sends length-prefixed messages. Anything that flow control holds back is sent while
+    /// [`Call::next`] is polled.
     pub fn send(&mut self, messages: Bytes, is_last: bool) {
         self.unsent.push_back((messages, is_last));
-        // It is not registered: nobody has to be woken if it must wait.
+        // No waker is needed: `next` retries the send.
         self.poll_send(&mut Context::from_waker(Waker::noop()));
     }
 
-    /// Whether it runs on the connection of `client`.
+    /// Whether this call runs on `client`'s connection.
     #[must_use]
     pub fn is_of(&self, client: &Client) -> bool {
         Rc::ptr_eq(&self.client.0, &client.0)
     }
 
-    /// Changes the length of the longest message that is accepted.
+    /// Sets the maximum size of incoming messages.
     pub fn accept(&mut self, bytes_max: usize) {
         self.received.bytes_max = bytes_max;
     }
@@ -340,18 +326,12 @@ impl Call {
         }
     }
 
-    /// The next message; `None` when the call has succeeded. Nothing is lost if the future is dropped.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Returns the next message, or `None` once the call has completed successfully. Cancel safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// A message that has arrived already.
-    ///
-    /// # Errors
-    /// What has arrived is not valid gRPC.
+    /// Returns a message that is already buffered, without waiting.
     pub fn arrived(&mut self) -> Result<Option<Bytes>, Error> {
         self.received.take()
     }
@@ -386,15 +366,12 @@ impl Call {
         }
     }
 
-    /// The only message of an answer.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Returns the single message of a unary response.
     pub async fn only(&mut self) -> Result<Bytes, Error> {
         let message = self.next().await?;
-        // The status comes after it.
+        // The status follows the message.
         while self.next().await?.is_some() {}
-        message.ok_or_else(|| Error::NotGrpc("it has no message".to_owned()))
+        message.ok_or_else(|| Error::NotGrpc("missing message".to_owned()))
     }
 }
 
@@ -404,7 +381,7 @@ impl Drop for Call {
     }
 }
 
-/// The head of a call of the method `path`. Use the same object for all its calls.
+/// Builds the request headers for the method `path`. Reuse them for every call to that method.
 #[must_use]
 pub fn head(authority: &str, path: &str, user_agent: &str) -> Head {
     Head::repeated()
@@ -417,7 +394,7 @@ pub fn head(authority: &str, path: &str, user_agent: &str) -> Head {
         .with("user-agent", user_agent)
 }
 
-/// Appends the prefix of a message of `len` bytes.
+/// Appends the gRPC prefix for a message of `len` bytes.
 pub fn put_prefix(out: &mut BytesMut, len: usize) {
     out.put_u8(0);
     out.put_u32(u32::try_from(len).expect("a request is far below 4 GiB"));
@@ -428,7 +405,7 @@ fn check_head(head: &Head) -> Result<(), Error> {
     if status != b"200" {
         return Err(Error::NotGrpc(format!("HTTP status {}", String::from_utf8_lossy(status))));
     }
-    // An error before the first message has its status in the head.
+    // An error before the first message carries its status in the headers.
     if head.get("grpc-status").is_some() { check_status(Some(head)) } else { Ok(()) }
 }
 
@@ -440,7 +417,7 @@ fn check_status(trailers: Option<&Head>) -> Result<(), Error> {
             let code = code.parse().unwrap_or(2);
             Err(Error::Status { code, message: text("grpc-message").unwrap_or_default() })
         }
-        None => Err(Error::NotGrpc("it ends without a status".to_owned())),
+        None => Err(Error::NotGrpc("missing status".to_owned())),
     }
 }
 
@@ -465,23 +442,21 @@ fn percent_decoded(text: &[u8]) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Splits received bytes into messages. A message that arrives in one piece is not copied.
+/// Splits received bytes into messages. A message that arrives in one chunk is not copied.
 #[derive(Debug)]
 pub struct Messages {
     pending: Bytes,
-    /// The pieces after `pending`, until they complete a message.
+    /// Accumulates chunks until they form a complete message.
     more: BytesMut,
     bytes_max: usize,
 }
 
 impl Messages {
-    /// Messages of at most `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Messages {
         Messages { pending: Bytes::new(), more: BytesMut::new(), bytes_max }
     }
 
-    /// Adds what has arrived.
     pub fn push(&mut self, piece: Bytes) {
         if self.pending.is_empty() && self.more.is_empty() {
             self.pending = piece;
@@ -493,16 +468,13 @@ impl Messages {
         self.more.extend_from_slice(&piece);
     }
 
-    /// The next complete message, if there is one.
-    ///
-    /// # Errors
-    /// It is compressed or too long.
+    /// Returns the next complete message, if any. Fails if it is compressed or too large.
     pub fn take(&mut self) -> Result<Option<Bytes>, Error> {
         let have: &[u8] = if self.more.is_empty() { &self.pending } else { &self.more };
         let Some((&[flag, a, b, c, d], rest)) = have.split_first_chunk() else { return Ok(None) };
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
         if flag != 0 {
-            return Err(Error::NotGrpc("a compressed message, though none was offered".to_owned()));
+            return Err(Error::NotGrpc("unexpected compressed message".to_owned()));
         }
         if len > self.bytes_max {
             return Err(Error::TooLong { len, max: self.bytes_max });
@@ -520,7 +492,7 @@ impl Messages {
     fn finish(&self) -> Result<(), Error> {
         match self.pending.is_empty() && self.more.is_empty() {
             true => Ok(()),
-            false => Err(Error::NotGrpc("it ends inside of a message".to_owned())),
+            false => Err(Error::NotGrpc("truncated message".to_owned())),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! The layout of frames (RFC 9113, 4 and 6).
+//! Frame layout (RFC 9113, 4 and 6).
 
 use std::fmt;
 
 pub(crate) const HEAD_BYTES: usize = 9;
 
-/// The largest payload that we receive and send: what every peer accepts.
+/// The largest payload we send or receive. Every peer must accept this size.
 pub(crate) const PAYLOAD_MAX: usize = 16 << 10;
 
 pub(crate) const DATA: u8 = 0;
@@ -18,14 +18,14 @@ pub(crate) const GOAWAY: u8 = 7;
 pub(crate) const WINDOW_UPDATE: u8 = 8;
 pub(crate) const CONTINUATION: u8 = 9;
 
-/// Flags. Some share a bit, because they belong to different frames.
+/// Flags. Some share a bit because they apply to different frame types.
 pub(crate) const ACK: u8 = 1;
 pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 pub(crate) const PADDED: u8 = 8;
 pub(crate) const HAS_PRIORITY: u8 = 32;
 
-/// Why a stream or a connection ended: an error code of RFC 9113, 7.
+/// An error code (RFC 9113, 7): why a stream or connection was closed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Reason(pub u32);
 
@@ -74,7 +74,7 @@ impl fmt::Debug for Reason {
     }
 }
 
-/// Why a frame cannot be accepted, and what must end because of that.
+/// Why a frame was rejected, and whether that closes the stream or the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     Connection(Reason),
@@ -82,7 +82,7 @@ pub(crate) enum Fault {
     TooManyPings,
 }
 
-/// The head of a received frame.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameHead {
     pub(crate) len: usize,
@@ -114,21 +114,21 @@ impl FrameHead {
     }
 }
 
-/// The highest bit of stream IDs and windows is reserved.
+/// The top bit of stream IDs and window sizes is reserved.
 pub(crate) const ID_MASK: u32 = (1 << 31) - 1;
 
-/// Reads the first four bytes; 0 if there are fewer.
+/// Reads a big-endian `u32`; 0 if there are fewer than four bytes.
 pub(crate) fn number(bytes: &[u8]) -> u32 {
     bytes.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }
 
-/// Appends the head of a frame.
+/// Appends a frame header.
 pub(crate) fn begin(out: &mut Vec<u8>, len: usize, kind: u8, flags: u8, stream: u32) {
     let ([_, a, b, c], id) = ((len as u32).to_be_bytes(), stream.to_be_bytes());
     out.extend_from_slice(&[a, b, c, kind, flags, id[0], id[1], id[2], id[3]]);
 }
 
-/// Appends a frame whose payload is one number.
+/// Appends a frame whose payload is a single `u32`.
 pub(crate) fn put_number(out: &mut Vec<u8>, kind: u8, stream: u32, number: u32) {
     begin(out, 4, kind, 0, stream);
     out.extend_from_slice(&number.to_be_bytes());

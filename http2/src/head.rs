@@ -1,22 +1,22 @@
-//! Header fields.
+//! Header lists and their validation.
 
 use std::fmt;
 
-/// The fields before a body, or the trailers after it, in their order. Names are lower-case; those of pseudo-header
-/// fields begin with a colon.
+/// An ordered list of headers or trailers. Names are lowercase; pseudo-header names start with a
+/// colon.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Head {
-    /// Names and values, one after the other.
+    /// All names and values, concatenated.
     text: Vec<u8>,
-    /// Where the name and the value of each field end in `text`.
+    /// End offsets in `text` of each field's name and value.
     ends: Vec<(u32, u32)>,
     /// See [`Head::repeated`].
     pub(crate) is_repeated: bool,
-    /// The value of `content-length` in a received head.
+    /// The parsed `content-length` of a received header list.
     pub(crate) content_length: Option<u64>,
 }
 
-/// What a received head belongs to.
+/// The role of a received header list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
     Request,
@@ -24,32 +24,33 @@ pub(crate) enum Place {
     Trailers,
 }
 
-/// The sender broke a rule for header fields.
+/// The header list violates RFC 9113.
 #[derive(Debug)]
 pub(crate) struct Malformed;
 
 impl Head {
-    /// A head that will be sent often on the same connection, so that it is worth a place in the peer's table. It must
-    /// not have secrets: others could guess what is in the table from the length of an encrypted head.
+    /// Creates a header list that will be sent often enough to be worth indexing in the peer's
+    /// HPACK table. It must not contain secrets: an attacker could infer the table's contents from
+    /// the length of encrypted headers.
     #[must_use]
     pub fn repeated() -> Head {
         Head { is_repeated: true, ..Head::default() }
     }
 
-    /// A copy to which fields can be added that will not come again.
+    /// Returns a copy that is not indexed, for adding one-off fields.
     #[must_use]
     pub fn extended(&self) -> Head {
         Head { is_repeated: false, ..self.clone() }
     }
 
-    /// Adds a field. The name must be lower-case.
+    /// Adds a field. The name must be lowercase.
     #[must_use]
     pub fn with(mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Head {
         self.add(name.as_ref(), value.as_ref());
         self
     }
 
-    /// Adds a field. The name must be lower-case.
+    /// Adds a field. The name must be lowercase.
     pub fn add(&mut self, name: &[u8], value: &[u8]) {
         self.text.extend_from_slice(name);
         let name_end = self.text.len() as u32;
@@ -57,7 +58,7 @@ impl Head {
         self.ends.push((name_end, self.text.len() as u32));
     }
 
-    /// Names and values.
+    /// Iterates over `(name, value)` pairs.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut start = 0;
         self.ends.iter().map(move |&(name_end, end)| {
@@ -68,13 +69,13 @@ impl Head {
         })
     }
 
-    /// The first value of a name.
+    /// Returns the first value for `name`.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&[u8]> {
         self.iter().find(|(own, _)| *own == name.as_bytes()).map(|(_, value)| value)
     }
 
-    /// The size as RFC 9113, 10.5.1 counts it.
+    /// The size as defined in RFC 9113, 10.5.1.
     pub(crate) fn size(&self) -> usize {
         self.text.len() + 32 * self.ends.len()
     }
@@ -85,7 +86,7 @@ impl Head {
         self.content_length = None;
     }
 
-    /// Checks a received head (RFC 9113, 8.2 and 8.3) and reads its `content-length`.
+    /// Validates a received header list (RFC 9113, 8.2 and 8.3) and parses its `content-length`.
     pub(crate) fn check(&mut self, place: Place) -> Result<(), Malformed> {
         let mut pseudo = [0_u8; PSEUDO.len()];
         let (mut is_regular, mut length) = (false, None);
@@ -96,7 +97,7 @@ impl Head {
             if name.first() == Some(&b':') {
                 let at = PSEUDO.iter().position(|own| own.as_bytes() == name).ok_or(Malformed)?;
                 pseudo[at] += 1;
-                // An empty path is none. An empty authority is: clients over Unix sockets send it.
+                // Only the authority may be empty: clients on Unix sockets send it that way.
                 let is_empty = value.is_empty() && at != AUTHORITY;
                 if is_regular || is_empty {
                     return Err(Malformed);
@@ -115,12 +116,12 @@ impl Head {
         }
         self.content_length = length;
         let [method, scheme, path, authority, status] = pseudo;
-        let is_good = match place {
+        let is_valid = match place {
             Place::Request => [method, scheme, path, status] == [1, 1, 1, 0] && authority <= 1,
             Place::Response => pseudo == [0, 0, 0, 0, 1],
             Place::Trailers => pseudo == [0; PSEUDO.len()],
         };
-        if is_good { Ok(()) } else { Err(Malformed) }
+        if is_valid { Ok(()) } else { Err(Malformed) }
     }
 }
 
@@ -132,13 +133,13 @@ fn check_regular(name: &[u8], value: &[u8]) -> Result<(), Malformed> {
         matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.')
             || b"!#$%&'*+^`|~".contains(byte)
     };
-    // These concern one connection of HTTP/1.1.
-    let is_bound = matches!(
+    // HTTP/1.1's connection-specific headers are forbidden.
+    let is_hop_by_hop = matches!(
         name,
         b"connection" | b"proxy-connection" | b"keep-alive" | b"transfer-encoding" | b"upgrade"
     );
     let is_bad_te = name == b"te" && value != b"trailers";
-    match !name.is_empty() && name.iter().all(is_token) && !is_bound && !is_bad_te {
+    match !name.is_empty() && name.iter().all(is_token) && !is_hop_by_hop && !is_bad_te {
         true => Ok(()),
         false => Err(Malformed),
     }

@@ -1,12 +1,13 @@
-//! HTTP/2 (RFC 9113) for servers and clients, without I/O: a [`Connection`] takes the bytes of the peer and makes the
-//! bytes for it. It knows headers, streams and flow control, not gRPC. Whoever uses it owns the socket.
+//! A sans-I/O implementation of HTTP/2 (RFC 9113) for servers and clients. A [`Connection`]
+//! consumes bytes from the peer and produces bytes to send; the caller owns the socket. It handles
+//! headers, streams and flow control, but not gRPC.
 //!
-//! ```text
-//! connection  one connection     connection/receiving  frames of the peer    connection/sending  answers and requests
-//! stream      one stream         connection/control    settings, pings, …    patience            limits for useless frames
-//! client      gRPC over a socket, for programs and tests
-//! head        header fields      hpack                 their compression     frame               the layout of frames
-//! ```
+//! - `connection`: the state machine, split into receiving, sending and control frames
+//! - `stream`: per-stream state and flow control
+//! - `frame`: frame layout
+//! - `head`, `hpack`: header lists and their compression
+//! - `patience`: rate limits against frame floods
+//! - `client`: a gRPC client over a tokio socket, for tools and tests
 
 pub mod client;
 
@@ -22,5 +23,5 @@ pub use frame::Reason;
 pub use head::Head;
 pub use stream::{End, Gone};
 
-/// The first bytes of a client.
+/// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -1,31 +1,32 @@
-//! Limits for frames that cost work and bring the peer nothing: pings, resets, empty frames and so on. Each known flood
-//! of HTTP/2 consists of them.
+//! Rate limits for frames that cost the server work but serve no request, such as pings, resets and
+//! empty frames. The known HTTP/2 flood attacks are all built from these.
 
 use std::time::{Duration, Instant};
 
-/// Units that a peer may use at once.
+/// Capacity of the token bucket.
 const UNITS_MAX: u32 = 10_000;
 
-/// Units that come back in a second.
+/// Refill rate of the token bucket.
 const UNITS_PER_S: u32 = 5_000;
 
-/// Pings that may come too early before the connection ends; as in grpc-go.
+/// Early pings tolerated before the connection is closed, as in grpc-go.
 const EARLY_PINGS_MAX: u32 = 2;
 
-/// A client without open streams may ping once in this time; as in grpc-go.
+/// Minimum ping interval for a client with no open streams, as in grpc-go.
 const IDLE_PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 
-/// The time of the last frames, and what the peer may still waste.
+/// A token bucket for unproductive frames, plus grpc-go's ping policy.
 #[derive(Debug)]
 pub(crate) struct Patience {
     units: u32,
-    /// When units came back for the last time.
+    /// When the bucket was last refilled.
     since: Option<Instant>,
     now: Option<Instant>,
     /// The time of the last ping.
     pinged: Option<Instant>,
     early_pings: u32,
-    /// Whether something was sent since the last ping. Then a ping is never early.
+    /// Whether we have sent headers or data since the last ping. If so, the next ping is never
+    /// early.
     pub(crate) has_sent: bool,
 }
 
@@ -36,7 +37,7 @@ impl Default for Patience {
     }
 }
 
-/// The peer wastes our time.
+/// The peer exceeded the flood limit.
 #[derive(Debug)]
 pub(crate) struct Exhausted;
 
@@ -46,25 +47,24 @@ impl Patience {
         self.since.get_or_insert(now);
     }
 
-    /// Uses some units.
     pub(crate) fn spend(&mut self, units: u32) -> Result<(), Exhausted> {
         if self.units < units {
-            let passed =
+            let elapsed =
                 self.now.zip(self.since).map_or(Duration::ZERO, |(now, since)| now - since);
-            let back = passed.as_millis() * u128::from(UNITS_PER_S) / 1000;
-            self.units = u128::from(UNITS_MAX).min(u128::from(self.units) + back) as u32;
+            let refill = elapsed.as_millis() * u128::from(UNITS_PER_S) / 1000;
+            self.units = u128::from(UNITS_MAX).min(u128::from(self.units) + refill) as u32;
             self.since = self.now;
         }
         self.units = self.units.checked_sub(units).ok_or(Exhausted)?;
         Ok(())
     }
 
-    /// Gives some units back, because the peer did something useful.
+    /// Refunds units after the peer has done something useful.
     pub(crate) fn earn(&mut self, units: u32) {
         self.units = UNITS_MAX.min(self.units + units);
     }
 
-    /// Notes a ping. Too many that come before their time are refused.
+    /// Records a ping. Fails after too many early ones.
     pub(crate) fn ping(&mut self, interval_min: Duration, is_idle: bool) -> Result<(), Exhausted> {
         let last = std::mem::replace(&mut self.pinged, self.now);
         if std::mem::take(&mut self.has_sent) {
@@ -72,8 +72,8 @@ impl Patience {
             return Ok(());
         }
         let interval = if is_idle { IDLE_PING_INTERVAL } else { interval_min };
-        let passed = self.now.zip(last).map(|(now, last)| now - last);
-        if passed.is_some_and(|passed| passed < interval) {
+        let elapsed = self.now.zip(last).map(|(now, last)| now - last);
+        if elapsed.is_some_and(|elapsed| elapsed < interval) {
             self.early_pings += 1;
         }
         if self.early_pings > EARLY_PINGS_MAX { Err(Exhausted) } else { Ok(()) }

@@ -1,4 +1,4 @@
-//! The state of a stream.
+//! Per-stream state and receive-side flow control.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -9,31 +9,31 @@ use bytes::BytesMut;
 use crate::frame::Reason;
 use crate::head::Head;
 
-/// What comes after the sent data.
+/// What follows a chunk of outgoing data.
 #[derive(Clone, Debug, Default)]
 pub enum End {
     /// More data.
     #[default]
     Open,
-    /// Nothing.
+    /// The end of the stream.
     Last,
-    /// These trailers.
+    /// Trailers, which end the stream.
     Trailers(Rc<Head>),
 }
 
-/// The stream was reset, or its connection has ended.
+/// The stream was reset or its connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the stream ended early: {0}")]
+#[error("the stream was reset: {0}")]
 pub struct Gone(pub Reason);
 
-/// One side of flow control: what the peer may still send.
+/// A receive window.
 #[derive(Debug)]
 pub(crate) struct Credit {
     window: u32,
-    /// Received bytes that the peer may not send again yet.
+    /// Received bytes not yet returned to the peer's window.
     used: u32,
-    /// The part of `used` that was read meanwhile. The peer learns about it in large steps, but before it may send nothing
-    /// more, however much is unread.
+    /// The part of `used` that has been read. It is returned in large increments, but always before
+    /// the peer runs out of window, however much is still unread.
     read: u32,
 }
 
@@ -42,14 +42,14 @@ impl Credit {
         Credit { window, used: 0, read: 0 }
     }
 
-    /// Notes received bytes. Returns whether the peer was allowed to send them.
+    /// Records received bytes. Returns whether they fit in the window.
     pub(crate) fn receive(&mut self, count: usize) -> bool {
-        // A frame has at most 16 KiB.
+        // A frame is at most 16 KiB.
         self.used += count as u32;
         self.used <= self.window
     }
 
-    /// Notes that bytes were read. Returns how much the peer should be told that it may send again, or 0.
+    /// Records that bytes were read. Returns the WINDOW_UPDATE increment to send, or 0.
     pub(crate) fn read(&mut self, count: usize) -> u32 {
         self.read += count as u32;
         if self.read < self.window.saturating_sub(self.used) {
@@ -62,37 +62,38 @@ impl Credit {
 
 /// A stream that is open in at least one direction.
 pub(crate) struct Stream<D> {
-    /// A client's: the head of the answer, until it is taken.
+    /// Client only: the response headers, until taken.
     pub(crate) head: Option<Rc<Head>>,
-    /// Received data that was not taken yet.
+    /// Received data that has not been read yet.
     pub(crate) body: BytesMut,
-    /// A client's: the trailers after `body`.
+    /// Client only: the trailers.
     pub(crate) trailers: Option<Rc<Head>>,
-    /// Bytes that must still come, if the peer has said how many there are.
+    /// Bytes still expected, if the peer sent `content-length`.
     pub(crate) missing: Option<u64>,
     pub(crate) credit: Credit,
-    /// The peer sends nothing more.
+    /// The peer has ended its side of the stream.
     pub(crate) is_received: bool,
-    /// Nobody reads what still comes.
+    /// Further incoming data is discarded.
     pub(crate) is_ignored: bool,
-    /// A client's: why the stream ended early.
+    /// Client only: why the stream was reset.
     pub(crate) reset: Option<Reason>,
-    /// Waits for the peer.
+    /// Woken on incoming data or a reset.
     pub(crate) reader: Option<Waker>,
 
-    /// The send window minus the initial window of the peer's settings, so that a change of these touches no stream.
+    /// The send window relative to the peer's initial window setting, so that changing the setting
+    /// touches no stream.
     pub(crate) window_offset: i64,
-    /// The data that is being sent.
+    /// The data being sent.
     pub(crate) chunk: Option<D>,
-    /// What comes after it.
+    /// What follows `chunk`.
     pub(crate) end: End,
-    /// The head of our answer was sent.
+    /// The response headers have been sent (server) or received (client).
     pub(crate) is_answered: bool,
-    /// We send nothing more.
+    /// We have ended our side of the stream.
     pub(crate) is_sent: bool,
-    /// Whether it stands in the queue of streams that can send something.
+    /// Whether the stream is in the connection's send queue.
     pub(crate) is_queued: bool,
-    /// Waits until `chunk` was sent.
+    /// Woken once `chunk` has been sent.
     pub(crate) writer: Option<Waker>,
 }
 
@@ -131,6 +132,6 @@ impl<D> Stream<D> {
     }
 }
 
-/// Hashed without a random seed, so that a connection sends the same whenever it gets the same. Clients cannot choose IDs
-/// that collide, because they may only count upwards.
+/// Uses a fixed hash seed so that the same input always produces the same output. Clients cannot
+/// pick colliding IDs, because stream IDs must increase.
 pub(crate) type Streams<D> = HashMap<u32, Stream<D>, foldhash::fast::FixedState>;

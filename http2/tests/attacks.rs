@@ -1,5 +1,5 @@
-//! The known attacks on HTTP/2. Each consists of frames that cost the server more than the client. The server ends the
-//! connection before they have cost it much, and keeps little memory.
+//! Known HTTP/2 attacks. Each sends frames that cost the server more than the client. The server
+//! must close the connection early and keep its memory bounded.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ struct Server {
     connection: Connection<Bytes>,
     inbox: Inbox,
     now: Instant,
-    /// All that it has sent.
+    /// Total bytes sent.
     sent: usize,
 }
 
@@ -39,7 +39,7 @@ impl Server {
     fn new() -> Server {
         let (connection, inbox) = (Connection::server(LIMITS), Inbox::default());
         let mut server = Server { connection, inbox, now: Instant::now(), sent: 0 };
-        server.receive(&[PREFACE, OPEN].concat()).expect("a client like others");
+        server.receive(&[PREFACE, OPEN].concat()).expect("a valid preface");
         server
     }
 
@@ -52,8 +52,8 @@ impl Server {
     }
 }
 
-/// Repeats an attack until the server ends the connection, and checks that this happens soon.
-fn ends_soon(mut attack: impl FnMut(&mut Server, u32) -> Vec<u8>) {
+/// Repeats an attack and asserts that the server soon closes the connection.
+fn assert_attack_is_stopped(mut attack: impl FnMut(&mut Server, u32) -> Vec<u8>) {
     let mut server = Server::new();
     for at in 0..20_000 {
         let frames = attack(&mut server, 2 * at + 1);
@@ -62,77 +62,83 @@ fn ends_soon(mut attack: impl FnMut(&mut Server, u32) -> Vec<u8>) {
             return;
         }
     }
-    panic!("it goes on for ever, and was sent {} bytes", server.sent);
+    panic!("the attack was never stopped; the server sent {} bytes", server.sent);
 }
 
-/// CVE-2023-44487: requests that are reset at once.
+/// CVE-2023-44487: requests that are reset immediately.
 #[test]
 fn rapid_reset() {
-    ends_soon(|_, id| [frame(1, 5, id, HEAD), frame(3, 0, id, &[0, 0, 0, 8])].concat());
+    assert_attack_is_stopped(|_, id| {
+        [frame(1, 5, id, HEAD), frame(3, 0, id, &[0, 0, 0, 8])].concat()
+    });
 }
 
 /// CVE-2025-8671 ("MadeYouReset"): requests that the server must reset.
 #[test]
-fn resets_that_the_server_sends() {
-    ends_soon(|_, id| [frame(1, 5, id, HEAD), frame(8, 0, id, &[0; 4])].concat());
-    ends_soon(|_, id| [frame(1, 5, id, HEAD), frame(0, 0, id, b"late")].concat());
+fn provoked_resets() {
+    assert_attack_is_stopped(|_, id| [frame(1, 5, id, HEAD), frame(8, 0, id, &[0; 4])].concat());
+    assert_attack_is_stopped(|_, id| [frame(1, 5, id, HEAD), frame(0, 0, id, b"late")].concat());
 }
 
 /// CVE-2019-9514: invalid requests.
 #[test]
 fn invalid_requests() {
-    ends_soon(|_, id| frame(1, 5, id, b"\x83"));
+    assert_attack_is_stopped(|_, id| frame(1, 5, id, b"\x83"));
 }
 
 /// CVE-2019-9512.
 #[test]
 fn pings() {
-    ends_soon(|_, id| if id == 1 { frame(1, 4, 1, HEAD) } else { frame(6, 0, 0, &[0; 8]) });
+    assert_attack_is_stopped(
+        |_, id| if id == 1 { frame(1, 4, 1, HEAD) } else { frame(6, 0, 0, &[0; 8]) },
+    );
 }
 
 /// CVE-2019-9515.
 #[test]
 fn settings() {
-    ends_soon(|_, _| frame(4, 0, 0, &[]));
+    assert_attack_is_stopped(|_, _| frame(4, 0, 0, &[]));
     let window = |n: u32| [0, 4, 0, 0, 0, n as u8];
-    ends_soon(|_, id| frame(4, 0, 0, &[window(id / 2 % 2), window(7)].concat()));
+    assert_attack_is_stopped(|_, id| frame(4, 0, 0, &[window(id / 2 % 2), window(7)].concat()));
 }
 
-/// CVE-2019-9518: frames without content. CVE-2019-9516 has header fields without a name.
+/// CVE-2019-9518: empty frames. CVE-2019-9516: headers with empty names.
 #[test]
 fn empty_frames() {
-    ends_soon(|server, id| match id {
+    assert_attack_is_stopped(|server, id| match id {
         1 => frame(1, 4, 1, HEAD),
         _ => {
             assert_eq!(server.connection.open_streams(), 1);
             frame(0, 0, 1, &[])
         }
     });
-    ends_soon(|_, id| frame(1, 5, id, &[HEAD, &[0, 0, 0]].concat()));
+    assert_attack_is_stopped(|_, id| frame(1, 5, id, &[HEAD, &[0, 0, 0]].concat()));
 }
 
 /// CVE-2019-9513: priorities, which we ignore.
 #[test]
 fn priorities() {
-    ends_soon(|_, id| {
+    assert_attack_is_stopped(|_, id| {
         frame(2, 0, 1, &(2 * id).to_be_bytes().into_iter().chain([9]).collect::<Vec<_>>())
     });
 }
 
-/// CVE-2024-27316 and others of VU#421644: a head that never ends.
+/// CVE-2024-27316 and others in VU#421644: an endless header block.
 #[test]
 fn continuation() {
-    ends_soon(
-        |_, id| if id == 1 { frame(1, 0, 1, HEAD) } else { frame(9, 0, 1, b"\0\x01a\x02bc") },
+    assert_attack_is_stopped(|_, id| {
+        if id == 1 { frame(1, 0, 1, HEAD) } else { frame(9, 0, 1, b"\0\x01a\x02bc") }
+    });
+    assert_attack_is_stopped(
+        |_, id| if id == 1 { frame(1, 0, 1, HEAD) } else { frame(9, 0, 1, &[]) },
     );
-    ends_soon(|_, id| if id == 1 { frame(1, 0, 1, HEAD) } else { frame(9, 0, 1, &[]) });
 }
 
-/// CVE-2019-9511: an answer that the client takes in parts of one byte.
+/// CVE-2019-9511: the client reads a response one byte at a time.
 #[test]
 fn windows_of_one_byte() {
     let head = Head::default().with(":status", "200").into();
-    ends_soon(|server, id| match id {
+    assert_attack_is_stopped(|server, id| match id {
         1 => [frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]), frame(1, 5, 1, HEAD)].concat(),
         3 => {
             let answer = Bytes::from(vec![7; 1 << 20]);
@@ -143,20 +149,20 @@ fn windows_of_one_byte() {
     });
 }
 
-/// CVE-2016-6581 ("HPACK bomb"): a long field in the table, and many references to it.
+/// CVE-2016-6581 ("HPACK bomb"): many references to one large table entry.
 #[test]
-fn heads_that_grow() {
+fn hpack_bomb() {
     let mut server = Server::new();
     let long = [HEAD, b"\x40\x01a\x7f\xa1\x1e", &[b'v'; 4000]].concat();
     server.receive(&frame(1, 5, 1, &long)).expect("a long field is allowed");
     server.inbox.opened.clear();
     let bomb = [HEAD, &[0xbe; 16_000]].concat();
     for id in (3..1000).step_by(2) {
-        server.receive(&frame(1, 5, id, &bomb)).expect("only the request is refused");
+        server.receive(&frame(1, 5, id, &bomb)).expect("only the request is rejected");
     }
     assert!(server.inbox.opened.is_empty());
-    // The same within the limit: each request has 50 bytes, and copies 60,000.
-    ends_soon(|server, id| {
+    // The same attack within the size limit: each 50-byte request makes the server copy 60,000.
+    assert_attack_is_stopped(|server, id| {
         server.inbox.opened.clear();
         let number = id.to_be_bytes();
         let other = [&b"\0\x01n\x08"[..], &number.map(|n| [b'a' + n / 16, b'a' + n % 16]).concat()];
@@ -166,9 +172,9 @@ fn heads_that_grow() {
     });
 }
 
-/// CVE-2019-9517: answers that the client requests and does not read.
+/// CVE-2019-9517: the client requests responses and never reads them.
 #[test]
-fn answers_that_nobody_reads() {
+fn unread_responses() {
     let mut server = Server::new();
     server.receive(&frame(8, 0, 0, &[0x7f, 0, 0, 0])).expect("a large window");
     let head = Head::repeated().with(":status", "200").into();
@@ -180,11 +186,11 @@ fn answers_that_nobody_reads() {
         server.connection.answer(id, &head, Some(answer), End::Last);
     }
     let waiting = server.connection.output().len();
-    assert!(waiting < 200_000, "{waiting} bytes are copied before the socket can take them");
+    assert!(waiting < 200_000, "{waiting} bytes were buffered ahead of the socket");
 }
 
 #[test]
-fn a_client_that_pings_too_often_learns_why() {
+fn excessive_pings_get_a_too_many_pings_goaway() {
     let limits = Limits { ping_interval_min: Duration::from_secs(5), ..LIMITS };
     let mut server = Server { connection: Connection::server(limits), ..Server::new() };
     server.receive(&[PREFACE, OPEN, &frame(1, 4, 1, HEAD)].concat()).expect("a request");
@@ -197,48 +203,48 @@ fn a_client_that_pings_too_often_learns_why() {
     while server.connection.receive(server.now, &ping, &mut server.inbox).is_ok() {
         pings += 1;
     }
-    assert_eq!(pings, 3, "one in time and two early ones, as in grpc-go");
+    assert_eq!(pings, 3, "one on time and two early ones, as in grpc-go");
     assert!(server.connection.output().ends_with(b"\0\0\0\x0btoo_many_pings"));
 }
 
 #[test]
-fn patience_comes_back() {
+fn flood_budget_refills_over_time() {
     let mut server = Server::new();
     server.receive(&frame(1, 4, 1, HEAD)).expect("a request");
     let ping = frame(6, 0, 0, &[0; 8]).repeat(4_000);
     for _ in 0..100 {
-        server.receive(&ping).expect("it recovers in a second");
+        server.receive(&ping).expect("the budget refills within a second");
         server.now += Duration::from_secs(1);
     }
 }
 
-/// grpc-go measures the delay of a connection with a ping after each answer.
+/// grpc-go measures round-trip time with a ping after each response.
 #[test]
-fn a_server_may_ping_as_often_as_it_likes() {
+fn server_pings_are_not_rate_limited() {
     let (mut client, mut inbox) = (Connection::<Bytes>::client(LIMITS), Inbox::default());
     let now = Instant::now();
     client.receive(now, OPEN, &mut inbox).expect("settings");
     let ping = frame(6, 0, 0, &[0; 8]);
     for _ in 0..20_000 {
-        client.receive(now, &ping, &mut inbox).expect("patience");
+        client.receive(now, &ping, &mut inbox).expect("clients have no flood limit");
     }
 }
 
-/// All connections of a core use the same inbox.
+/// All connections on a core share one inbox.
 #[test]
-fn a_connection_that_ends_leaves_no_requests_to_the_next_one() {
+fn failed_connection_leaves_no_requests_in_the_inbox() {
     let mut server = Server::new();
     let request_and_error = [frame(1, 5, 1, HEAD), frame(0, 0, 0, b"")].concat();
-    server.receive(&request_and_error).expect_err("no stream has the number 0");
+    server.receive(&request_and_error).expect_err("DATA on stream 0 is invalid");
     assert!(server.inbox.opened.is_empty());
 }
 
-/// grpc-go and grpc-java enlarge their initial window while they measure the connection.
+/// grpc-go and grpc-java grow their initial window as they measure the connection.
 #[test]
 fn a_client_with_very_many_streams_may_change_its_window_and_cancel_all() {
     let limits = Limits { streams_max: u32::MAX, ..LIMITS };
     let mut server = Server { connection: Connection::server(limits), ..Server::new() };
-    server.receive(&[PREFACE, OPEN].concat()).expect("a client like others");
+    server.receive(&[PREFACE, OPEN].concat()).expect("a valid preface");
     let (head, streams) = (Head::repeated().with(":status", "200").into(), (1..100_000).step_by(2));
     for id in streams.clone() {
         server.receive(&frame(1, 4, id, HEAD)).expect("a request");
@@ -248,7 +254,7 @@ fn a_client_with_very_many_streams_may_change_its_window_and_cancel_all() {
         server.receive(&frame(4, 0, 0, &[0, 4, 0, window, 0, 0])).expect("no stream is visited");
     }
     for id in streams {
-        server.receive(&frame(3, 0, id, &[0, 0, 0, 8])).expect("the normal end of a watch");
+        server.receive(&frame(3, 0, id, &[0, 0, 0, 8])).expect("cancelling a watch is free");
     }
     assert_eq!(server.connection.open_streams(), 0);
 }

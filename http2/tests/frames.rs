@@ -1,5 +1,6 @@
-//! A server that gets valid frames in any order, damaged ones, and all of it in pieces of any size: it does not panic,
-//! answers with whole frames, sends no more than the client wants, and what it sends does not depend on the pieces.
+//! Feeds a server valid and corrupt frames in random order, split into chunks of random size. It
+//! must not panic, must send complete frames within the client's window, and must produce the same
+//! output regardless of chunking.
 
 pub mod choices;
 
@@ -32,10 +33,10 @@ fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     out.extend(payload);
 }
 
-/// `:method POST`, `:scheme http`, `:path /x`, `:authority` empty, and a field that enters the table.
+/// `:method POST`, `:scheme http`, `:path /x`, `:authority` empty, and one indexed field.
 const HEAD: &[u8] = b"\x83\x86\x04\x02/x\x01\0\x40\x01a\x01b";
 
-/// What a client sends.
+/// Generates a client's byte stream.
 fn session(choices: &mut Choices<'_>) -> Vec<u8> {
     let mut out = PREFACE.to_vec();
     let mut settings = Vec::new();
@@ -81,7 +82,8 @@ fn session(choices: &mut Choices<'_>) -> Vec<u8> {
     out
 }
 
-/// Lets a server receive `session` in pieces, then answers all requests, and returns what it has sent.
+/// Feeds `session` to a server in chunks, responds to every request, and returns the server's
+/// output.
 fn serve(session: &[u8], mut piece: impl FnMut() -> usize, answer_bytes: usize) -> Vec<u8> {
     let mut connection = Connection::server(LIMITS);
     let (mut inbox, now) = (Inbox::default(), Instant::now());
@@ -114,7 +116,7 @@ fn serve(session: &[u8], mut piece: impl FnMut() -> usize, answer_bytes: usize) 
     sent
 }
 
-/// Checks that the output has whole frames, and no more data than the client has allowed.
+/// Asserts that the output consists of complete frames and respects the client's window.
 fn check(session: &[u8], sent: &[u8]) {
     let frames = |mut rest: &[u8]| {
         let mut found = Vec::new();
@@ -128,7 +130,7 @@ fn check(session: &[u8], sent: &[u8]) {
         (found, rest.is_empty())
     };
     let (sent, is_whole) = frames(sent);
-    assert!(is_whole, "the output ends inside of a frame");
+    assert!(is_whole, "the output ends mid-frame");
     let mut allowed = 65_535_u64;
     for (kind, stream, payload) in frames(&session[PREFACE.len()..]).0 {
         if kind == WINDOW_UPDATE && stream & 0x7fff_ffff == 0 && payload.len() == 4 {
@@ -141,14 +143,14 @@ fn check(session: &[u8], sent: &[u8]) {
         if kind == DATA {
             assert!(!ended.contains_key(&stream), "data after a reset");
             allowed =
-                allowed.checked_sub(payload.len() as u64).expect("more than the client wants");
+                allowed.checked_sub(payload.len() as u64).expect("data fits the client's window");
         } else if kind == RST_STREAM {
             ended.insert(stream, ());
         }
     }
 }
 
-/// Serves a random client twice, and compares.
+/// Serves a random session twice, whole and in chunks, and compares the output.
 pub fn run(choices: &mut Choices<'_>) {
     let session = session(choices);
     let answer_bytes = [0, 50, 20_000, 300_000][choices.below(4)];
@@ -160,12 +162,12 @@ pub fn run(choices: &mut Choices<'_>) {
 }
 
 #[test]
-fn the_output_does_not_depend_on_the_pieces_of_the_input() {
+fn output_is_independent_of_input_chunking() {
     choices::repeat(2_000, run);
 }
 
 #[test]
-fn what_the_fuzzer_has_found_stays_right() {
+fn fuzzer_corpus_passes() {
     for line in include_str!("../fuzz/corpus.txt").lines() {
         let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("hexadecimal digits");
         let bytes: Vec<u8> = (0..line.len()).step_by(2).map(byte).collect();

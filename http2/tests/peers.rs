@@ -1,4 +1,5 @@
-//! Our side and h2, another implementation, on one connection: random heads, bodies, windows and pieces.
+//! Interoperability tests against the `h2` crate, with random headers, bodies, windows and chunk
+//! sizes.
 
 mod choices;
 
@@ -17,14 +18,14 @@ use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A random size, often a small one.
+/// A random size, biased toward small values.
 fn size(choices: &RefCell<Choices<'static>>) -> usize {
     let mut choices = choices.borrow_mut();
-    let most = [1, 3_000, 200_000][choices.below(3)];
-    choices.below(most)
+    let limit = [1, 3_000, 200_000][choices.below(3)];
+    choices.below(limit)
 }
 
-/// A body that says how long the answer must be.
+/// Builds a request body that specifies the response size.
 fn wanting(answer_bytes: usize, own_bytes: usize) -> Bytes {
     let size = (answer_bytes as u32).to_be_bytes();
     [&size[..], &vec![size[3]; own_bytes]].concat().into()
@@ -32,11 +33,11 @@ fn wanting(answer_bytes: usize, own_bytes: usize) -> Bytes {
 
 fn answer(request: &[u8]) -> Bytes {
     let size: [u8; 4] = request[..4].try_into().expect("a size");
-    assert!(request[4..].iter().all(|byte| *byte == size[3]), "the body was mixed up");
+    assert!(request[4..].iter().all(|byte| *byte == size[3]), "the body is corrupt");
     vec![size[3]; u32::from_be_bytes(size) as usize].into()
 }
 
-/// Our server: reads pieces of random sizes, and answers in random order.
+/// Our server: reads chunks of random size and responds in random order.
 async fn serve(mut socket: DuplexStream, choices: Rc<RefCell<Choices<'static>>>) {
     let mut connection = Connection::<Bytes>::server(Limits {
         streams_max: 1_000,
@@ -60,12 +61,14 @@ async fn serve(mut socket: DuplexStream, choices: Rc<RefCell<Choices<'static>>>)
             }
             connection.progress();
         }
-        let most = 1 + below(buffer.len() - 1);
-        let Ok(count) = socket.read(&mut buffer[..most]).await else { return };
+        let limit = 1 + below(buffer.len() - 1);
+        let Ok(count) = socket.read(&mut buffer[..limit]).await else { return };
         if count == 0 {
             return;
         }
-        connection.receive(Instant::now(), &buffer[..count], &mut inbox).expect("h2 is right");
+        connection
+            .receive(Instant::now(), &buffer[..count], &mut inbox)
+            .expect("h2 sends valid frames");
         open.extend(inbox.opened.drain(..).map(|opened| (opened, Vec::new())));
         for at in (0..open.len()).rev() {
             let (Opened { stream, .. }, body) = &mut open[at];
@@ -103,11 +106,11 @@ async fn ask(mut sender: h2::client::SendRequest<Bytes>, choices: Rc<RefCell<Cho
         let part = message.split_to(piece.min(message.len()));
         body.send_data(part, message.is_empty()).expect("open");
     }
-    let response = response.await.expect("an answer");
+    let response = response.await.expect("a response");
     assert_eq!(response.headers()["content-type"], "application/grpc");
     let (mut got, mut body) = (0, response.into_body());
     while let Some(data) = body.data().await {
-        let data = data.expect("all of it");
+        let data = data.expect("the complete body");
         assert!(data.iter().all(|byte| *byte == want as u8));
         got += data.len();
         body.flow_control().release_capacity(data.len()).expect("received");
@@ -120,11 +123,11 @@ async fn ask(mut sender: h2::client::SendRequest<Bytes>, choices: Rc<RefCell<Cho
 fn run(test: impl AsyncFnOnce()) {
     let mut runtime = Builder::new_current_thread();
     let runtime = runtime.enable_time().build_local(LocalOptions::default()).expect("a runtime");
-    runtime.block_on(async { timeout(PATIENCE, test()).await.expect("it hangs") });
+    runtime.block_on(async { timeout(PATIENCE, test()).await.expect("the test finishes in time") });
 }
 
 #[test]
-fn h2_is_answered() {
+fn our_server_serves_an_h2_client() {
     choices::repeat(60, |choices| {
         let choices = Rc::new(RefCell::new(choices.detached()));
         run(async || {
@@ -141,15 +144,15 @@ fn h2_is_answered() {
                 let _ = connection.await;
             });
             let ask = |_| spawn_local(ask(sender.clone(), Rc::clone(&choices)));
-            let asked: Vec<_> = (0..1 + below(40)).map(ask).collect();
-            for one in asked {
+            let calls: Vec<_> = (0..1 + below(40)).map(ask).collect();
+            for one in calls {
                 one.await.expect("no panic");
             }
         });
     });
 }
 
-/// h2's server, which answers one message with another.
+/// An `h2` server that responds to each request with one message.
 async fn h2_serves(socket: DuplexStream, streams_max: u32, window: u32) {
     let mut builder = h2::server::Builder::new();
     builder.max_concurrent_streams(streams_max).initial_window_size(window);
@@ -179,7 +182,7 @@ async fn h2_serves(socket: DuplexStream, streams_max: u32, window: u32) {
 }
 
 #[test]
-fn h2_answers() {
+fn our_client_calls_an_h2_server() {
     choices::repeat(60, |choices| {
         let choices = Rc::new(RefCell::new(choices.detached()));
         run(async || {
@@ -200,19 +203,19 @@ fn h2_answers() {
                     client::put_prefix(&mut framed, message.len());
                     framed.extend_from_slice(&message);
                     let mut framed = framed.freeze();
-                    let cut = framed.split_off(choices.borrow_mut().below(framed.len()));
+                    let tail = framed.split_off(choices.borrow_mut().below(framed.len()));
                     let mut call = client.start(&head, framed, false).await.expect("open");
                     if choices.borrow_mut().below(10) == 0 {
-                        // Dropping it cancels it.
+                        // Dropping the call cancels it.
                         return;
                     }
-                    call.send(cut, true);
-                    let reply = call.only().await.expect("an answer");
+                    call.send(tail, true);
+                    let reply = call.only().await.expect("a response");
                     assert!(reply.len() == want && reply.iter().all(|byte| *byte == want as u8));
                 })
             };
-            let asked: Vec<_> = (0..1 + below(40)).map(ask).collect();
-            for one in asked {
+            let calls: Vec<_> = (0..1 + below(40)).map(ask).collect();
+            for one in calls {
                 one.await.expect("no panic");
             }
             assert_eq!(client.open_calls(), 0);
@@ -222,7 +225,7 @@ fn h2_answers() {
                 assert_eq!(refused.expect_err("closed"), Error::Lost("the test ends".to_owned()));
             }
             drop(client);
-            served.await.expect("a connection that nobody uses is closed");
+            served.await.expect("an unused connection closes");
         });
     });
 }

@@ -1,5 +1,4 @@
-//! Flow control: a client that sends no more than the server allows is never stopped by data that nobody has read on other
-//! streams.
+//! Flow control: unread data on some streams must never block a well-behaved client on the others.
 
 use std::collections::HashMap;
 use std::task::{Context, Waker};
@@ -19,11 +18,11 @@ const LIMITS: Limits = Limits {
 
 const HEAD: &[u8] = b"\x83\x86\x04\x02/x\x01\x01x";
 
-/// A client that sends as much as it is allowed to.
+/// A client that sends as much as its windows allow.
 struct Peer {
     server: Connection<Bytes>,
     inbox: Inbox,
-    /// By stream; 0 is the connection.
+    /// Send window by stream ID; 0 is the connection.
     allowed: HashMap<u32, usize>,
 }
 
@@ -68,7 +67,7 @@ impl Peer {
         self.send(1, 4, stream, HEAD);
     }
 
-    /// Sends one frame of data. Returns its length, which is 0 if nothing may be sent.
+    /// Sends one DATA frame and returns its length, or 0 if the window is exhausted.
     fn data(&mut self, stream: u32) -> usize {
         let len = self.allowed[&0].min(self.allowed[&stream]).min(400);
         if len > 0 {
@@ -83,7 +82,7 @@ impl Peer {
 }
 
 #[test]
-fn unread_data_of_some_streams_does_not_stop_another_one() {
+fn unread_data_does_not_block_other_streams() {
     let mut peer = Peer::new();
     for unread in [1, 3, 5] {
         peer.open(unread);
@@ -101,7 +100,7 @@ fn unread_data_of_some_streams_does_not_stop_another_one() {
 }
 
 #[test]
-fn what_was_read_before_is_allowed_again() {
+fn earlier_reads_are_returned_to_the_window() {
     let mut peer = Peer::new();
     peer.open(7);
     for _ in 0..STREAM_BYTES / 400 {
@@ -116,17 +115,17 @@ fn what_was_read_before_is_allowed_again() {
     assert!(peer.data(7) > 0);
 }
 
-/// Nobody reads padding, so it is counted as read when it arrives.
+/// Padding is never read, so it counts as read on arrival.
 #[test]
-fn padding_does_not_use_up_what_may_be_sent() {
+fn padding_does_not_exhaust_the_window() {
     let mut peer = Peer::new();
     peer.open(1);
     for _ in 0..20 * STREAM_BYTES / 250 {
         for allowed in [0, 1] {
             let allowed = peer.allowed.get_mut(&allowed).expect("open");
-            *allowed = allowed.checked_sub(250).expect("the server allows more in time");
+            *allowed = allowed.checked_sub(250).expect("the server reopens the window in time");
         }
-        // A byte with the length of the padding, a byte of data, and the padding.
+        // One byte of padding length, one byte of data, then the padding.
         peer.send(0, 8, 1, &[&[248][..], &[0; 249]].concat());
         let _ = peer.server.poll_data(1, &mut Context::from_waker(Waker::noop()));
         peer.read_updates();
@@ -134,7 +133,7 @@ fn padding_does_not_use_up_what_may_be_sent() {
 }
 
 #[test]
-fn data_that_nobody_wants_is_not_kept() {
+fn ignored_data_is_discarded() {
     let mut peer = Peer::new();
     for stream in (1..100).step_by(2) {
         peer.open(stream);
@@ -143,5 +142,5 @@ fn data_that_nobody_wants_is_not_kept() {
         peer.read_updates();
         while peer.data(stream) > 0 {}
     }
-    assert!(peer.allowed[&0] > STREAM_BYTES as usize, "the connection can be used for others");
+    assert!(peer.allowed[&0] > STREAM_BYTES as usize, "the connection window stays open");
 }

@@ -1,5 +1,5 @@
-//! Generates the static tables of `cored_proto::shape` from the descriptors. The health service is
-//! left out: it has a map field, and its shapes are not needed.
+//! Generates the static tables in `cored_proto::shape` from the descriptors. The health service is
+//! skipped: it has a map field, and its shapes are not needed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,14 +7,14 @@ use std::fmt::Write as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-/// All types by full name, with a leading dot as in the type names of fields.
+/// All types by full name, with a leading dot as in field type names.
 #[derive(Default)]
 struct Types<'a> {
     messages: BTreeMap<String, &'a DescriptorProto>,
     enums: BTreeMap<String, &'a EnumDescriptorProto>,
 }
 
-/// The Rust code: a static for each enum and each message, and `SHAPES`, sorted by name.
+/// Generates a static for each enum and message, and `SHAPES` sorted by name.
 pub fn tables(descriptors: &FileDescriptorSet) -> String {
     let mut types = Types::default();
     for file in &descriptors.file {

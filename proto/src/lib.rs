@@ -1,6 +1,6 @@
 //! The etcd v3 API as Rust types, one module per protobuf package.
 //!
-//! The build generates everything here from the `.proto` files in `proto/`.
+//! Everything here is generated at build time from the `.proto` files in `proto/`.
 
 pub mod shape;
 
@@ -18,7 +18,7 @@ pub use packages::{authpb, etcdserverpb, grpc, mvccpb, v3electionpb, v3lockpb};
 /// file comes after the files that it imports.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The kind of a call.
+/// The streaming mode of a gRPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// One request, one response.
@@ -31,14 +31,13 @@ pub enum Kind {
     BidiStream,
 }
 
-/// One method of one service.
+/// A gRPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Method {
     /// Full name of the service, such as `etcdserverpb.KV`.
     pub service: &'static str,
     /// Name of the method, such as `Put`. The path of a gRPC call is `/<service>/<name>`.
     pub name: &'static str,
-    /// The kind of the call.
     pub kind: Kind,
     /// Full name of the request message, such as `etcdserverpb.PutRequest`.
     pub input: &'static str,
@@ -55,7 +54,7 @@ pub fn index(service: &str, name: &str) -> Option<usize> {
     METHODS.iter().position(|method| (method.name, method.service) == (name, service))
 }
 
-/// The names of the status codes of gRPC, by number.
+/// gRPC status code names, indexed by code.
 pub const CODE_NAMES: [&str; 17] = [
     "OK",
     "Canceled",

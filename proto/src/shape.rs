@@ -1,7 +1,6 @@
-//! Tables that describe the fields of each message, for code that handles messages of any type,
-//! such as the translation to and from JSON.
+//! Reflection tables that describe each message's fields, for generic code such as JSON conversion.
 
-/// A message type. Fields are in the order of declaration and of their numbers.
+/// A message type. Fields are in declaration order, which is also field number order.
 pub struct Shape {
     /// Full name, such as `etcdserverpb.PutRequest`.
     pub name: &'static str,
@@ -14,25 +13,21 @@ pub struct Shape {
 /// The maximum number of fields in a message, so that a set of fields fits into an integer.
 pub const FIELDS_MAX: usize = 32;
 
-/// A field of a message.
 #[derive(Debug)]
 pub struct Field {
     /// As declared, such as `range_end`.
     pub name: &'static str,
     /// In lower camel case, such as `rangeEnd`.
     pub json_name: &'static str,
-    /// Field number in the encoding.
     pub number: u32,
-    /// Whether it is a list.
     pub repeated: bool,
-    /// Index in [`Shape::oneofs`] of its oneof. Such a field is present or absent. Any other scalar
-    /// field counts as absent if it is zero.
+    /// Index of the field's oneof in [`Shape::oneofs`]. Oneof fields have explicit presence; other
+    /// scalar fields are absent when zero.
     pub oneof: Option<u32>,
-    /// Its type.
     pub kind: Kind,
 }
 
-/// The types that the API uses.
+/// The protobuf field types that the API uses.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "these are the names of protobuf")]
 pub enum Kind {
@@ -66,11 +61,11 @@ impl Kind {
 /// The values of an enum.
 #[derive(Debug)]
 pub struct Names {
-    /// Name and number, in the order of declaration.
+    /// Name and number, in declaration order.
     pub values: &'static [(&'static str, i32)],
 }
 
-/// The shape of the message with this full name. `None` for messages of the health service.
+/// Looks up a message by its full name. Returns `None` for health service messages.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Shape> {
     let at = tables::SHAPES.binary_search_by_key(&name, |shape| shape.name).ok()?;
@@ -105,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_few_and_in_the_order_of_their_numbers() {
+    fn fields_are_bounded_and_sorted_by_number() {
         for shape in tables::SHAPES {
             assert!(shape.fields.len() <= FIELDS_MAX, "{}", shape.name);
             assert!(shape.fields.is_sorted_by_key(|field| field.number), "{}", shape.name);

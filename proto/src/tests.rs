@@ -4,7 +4,7 @@ use crate::etcdserverpb::{PutRequest, RequestOp, request_op};
 use crate::{DESCRIPTORS, Kind, METHODS};
 
 #[test]
-fn bytes_on_the_wire_are_etcds() {
+fn wire_format_matches_etcd() {
     let put = PutRequest {
         key: "a".into(),
         value: "1".into(),
@@ -18,7 +18,7 @@ fn bytes_on_the_wire_are_etcds() {
 }
 
 #[test]
-fn a_decoded_value_is_a_slice_of_the_buffer_it_came_in() {
+fn decoding_does_not_copy_values() {
     let buffer = bytes::Bytes::from_static(b"\x0a\x01a\x12\x04long");
     let put = PutRequest::decode(buffer.clone()).expect("a valid message");
     assert_eq!(put.value.as_ptr(), buffer[5..].as_ptr());

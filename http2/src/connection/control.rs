@@ -1,4 +1,4 @@
-//! Settings, pings, windows and the end of a connection.
+//! Control frames (SETTINGS, PING, WINDOW_UPDATE, GOAWAY), shutdown, and opening client streams.
 
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -11,7 +11,7 @@ use crate::frame::{self, Fault, FrameHead, ID_MASK, Reason, number};
 use crate::head::Head;
 use crate::stream::{End, Gone, Stream};
 
-/// Settings (RFC 9113, 6.5.2).
+/// Setting IDs (RFC 9113, 6.5.2).
 const TABLE_BYTES: u16 = 1;
 const ENABLE_PUSH: u16 = 2;
 const STREAMS_MAX: u16 = 3;
@@ -19,12 +19,12 @@ const STREAM_WINDOW: u16 = 4;
 const FRAME_BYTES_MAX: u16 = 5;
 const HEAD_BYTES_MAX: u16 = 6;
 
-/// The content of pings: for [`Connection::ping`], and for [`Connection::leave`].
+/// Ping payloads for [`Connection::ping`] and [`Connection::leave`].
 const ALIVE: [u8; 8] = *b"alive?\0\0";
 const LEAVE: [u8; 8] = *b"leaving\0";
 
 impl<D: Buf> Connection<D> {
-    /// Begins the connection.
+    /// Writes the connection preface and the initial settings.
     pub(super) fn greet(&mut self) {
         let mut settings = vec![
             (STREAM_WINDOW, self.limits.stream_bytes_max),
@@ -87,8 +87,9 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
-    /// Changes the initial window, and with it the windows of all open streams. A frame can have thousands of these
-    /// settings, so the peer pays for each stream that must be visited. Usually there is none.
+    /// Changes the initial window, and with it the window of every open stream. One frame can carry
+    /// thousands of these settings, so the peer is charged for each stream that must be visited
+    /// (usually none).
     fn set_stream_window(&mut self, window: i64) -> Result<(), Fault> {
         let before = std::mem::replace(&mut self.stream_window, window);
         if window == before {
@@ -141,7 +142,7 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
         self.progress();
-        // Small updates make us send small frames.
+        // Tiny updates force us to send tiny frames.
         if more < 256 { self.spend(1) } else { Ok(()) }
     }
 
@@ -180,7 +181,7 @@ impl<D: Buf> Connection<D> {
         self.spend(1)
     }
 
-    /// Asks the peer whether it is still there. Whatever it sends next is an answer.
+    /// Sends a keepalive ping. Any incoming data counts as the reply.
     pub fn ping(&mut self) {
         self.put_ping(ALIVE);
     }
@@ -190,8 +191,9 @@ impl<D: Buf> Connection<D> {
         self.out.extend_from_slice(&content);
     }
 
-    /// Ends the connection in good order (RFC 9113, 6.8): the peer learns that it should open no more streams. When it
-    /// has confirmed that, streams are refused. [`Connection::has_left`] tells when all others have ended.
+    /// Starts a graceful shutdown (RFC 9113, 6.8) by telling the peer to open no more streams. Once
+    /// it acknowledges, new streams are rejected. [`Connection::has_left`] reports when the
+    /// remaining streams have finished.
     pub fn leave(&mut self) {
         if self.leaving.is_none() {
             self.leaving = Some(false);
@@ -205,7 +207,7 @@ impl<D: Buf> Connection<D> {
         self.goaway(self.last, Reason::NO_ERROR, "");
     }
 
-    /// See [`Connection::leave`].
+    /// Whether a graceful shutdown has completed.
     #[must_use]
     pub fn has_left(&self) -> bool {
         self.leaving == Some(true) && self.streams.is_empty()
@@ -218,13 +220,13 @@ impl<D: Buf> Connection<D> {
         self.out.extend_from_slice(text.as_bytes());
     }
 
-    /// Ends the connection at once.
+    /// Terminates the connection immediately.
     pub(super) fn end(&mut self, reason: Reason, text: &'static str) -> Ended {
         self.goaway(self.last, reason, text);
         Ended { reason, text }
     }
 
-    /// The peer accepts no more streams.
+    /// Handles GOAWAY: the peer accepts no more streams.
     pub(super) fn peer_leaves(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {
         if head.stream != 0 {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
@@ -238,14 +240,14 @@ impl<D: Buf> Connection<D> {
             let last = number(payload) & ID_MASK;
             let late: Vec<u32> = self.streams.keys().copied().filter(|id| *id > last).collect();
             for id in late {
-                // These were not handled, so they can be tried again elsewhere.
+                // The server never processed these, so they can be retried elsewhere.
                 self.close(id, Reason::REFUSED_STREAM);
             }
         }
         self.spend(10)
     }
 
-    /// Ends all streams, because the connection is lost.
+    /// Closes all streams after the connection is lost.
     pub fn lose(&mut self) {
         self.is_left = true;
         self.wake_openers();
@@ -259,11 +261,8 @@ impl<D: Buf> Connection<D> {
         self.openers.drain(..).for_each(std::task::Waker::wake);
     }
 
-    /// Sends a request, as soon as the server accepts one more stream. Returns the number of the stream, which must be
-    /// released.
-    ///
-    /// # Errors
-    /// The server accepts no more streams on this connection.
+    /// Sends a request as soon as the server's stream limit allows. Returns the stream ID, which
+    /// the caller must release. Fails if the server accepts no more streams on this connection.
     pub fn poll_open(
         &mut self,
         cx: &mut Context<'_>,
@@ -293,10 +292,7 @@ impl<D: Buf> Connection<D> {
         Poll::Ready(Ok(id))
     }
 
-    /// The head of the answer. Returned once.
-    ///
-    /// # Errors
-    /// The stream has ended early.
+    /// Returns the response headers, once. Fails if the stream was reset.
     pub fn poll_answer(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<Result<Rc<Head>, Gone>> {
         let Some(stream) = self.streams.get_mut(&id) else {
             return Poll::Ready(Err(Gone(Reason::CANCEL)));
@@ -311,12 +307,12 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// The trailers, which are there when all data was taken.
+    /// Takes the trailers, which are available once all data has been read.
     pub fn take_trailers(&mut self, id: u32) -> Option<Rc<Head>> {
         self.streams.get_mut(&id)?.trailers.take()
     }
 
-    /// Forgets a stream of a client. If it has not ended, the server learns that nobody waits for the answer.
+    /// Drops a client stream, cancelling it if it has not finished.
     pub fn release(&mut self, id: u32) {
         let Some(stream) = self.streams.get(&id) else { return };
         if !(stream.is_received && stream.is_sent) && stream.reset.is_none() {

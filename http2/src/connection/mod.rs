@@ -1,4 +1,4 @@
-//! One connection.
+//! The connection state machine: its state, frame parsing and dispatch.
 
 mod control;
 mod receiving;
@@ -19,46 +19,44 @@ use crate::hpack::{Decoder, Encoder};
 use crate::patience::Patience;
 use crate::stream::{Credit, Streams};
 
-/// What the peer may do.
+/// Limits imposed on the peer.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Streams that the peer may have open. `u32::MAX` means no limit, and is not advertised.
+    /// Maximum concurrent streams. `u32::MAX` means unlimited and is not advertised.
     pub streams_max: u32,
-    /// Bytes of a head, counted as in RFC 9113, 10.5.1.
+    /// Maximum size of a header list, measured as in RFC 9113, 10.5.1.
     pub head_bytes_max: usize,
-    /// Unread bytes of a stream.
+    /// Receive window of each stream.
     pub stream_bytes_max: u32,
-    /// Unread bytes of all streams together.
+    /// Receive window of the connection.
     pub connection_bytes_max: u32,
-    /// A client may ping once in this time, and less often if it has no open stream.
+    /// Minimum interval between client pings. A longer one applies while no stream is open.
     pub ping_interval_min: Duration,
 }
 
-/// The connection cannot go on. The output has the reason for the peer.
+/// A fatal connection error. The GOAWAY frame for the peer is already in the output.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason} {text}")]
 pub struct Ended {
-    /// For the peer.
     pub reason: Reason,
-    /// More details.
+    /// The GOAWAY frame's debug data.
     pub text: &'static str,
 }
 
-/// What [`Connection::receive`] has found. Reused for all connections of a thread.
+/// The results of [`Connection::receive`]. All connections on a thread share one inbox.
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// New requests.
     pub opened: Vec<Opened>,
-    /// Space to decode a head.
+    /// Scratch buffer for decoding headers.
     head: Head,
 }
 
 /// A new request. Its body may arrive later.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// The stream.
     pub stream: u32,
-    /// The same object for several requests of a connection, if they have the same head.
+    /// Shared between requests on a connection that have identical headers.
     pub head: Rc<Head>,
 }
 
@@ -68,7 +66,7 @@ enum Side {
     Client,
 }
 
-/// What the peer has to send next.
+/// What the peer must send next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Awaits {
     Preface,
@@ -76,21 +74,21 @@ enum Awaits {
     Anything,
 }
 
-/// A head that arrives in several frames.
+/// A header block that spans several frames.
 struct Block {
     first: FrameHead,
     bytes: Vec<u8>,
 }
 
-/// One connection. `D` is the type of sent data.
+/// An HTTP/2 connection. `D` is the buffer type of outgoing data.
 ///
-/// Whoever owns it must take [`Connection::output`] and send it, and should receive nothing while much output waits:
-/// otherwise a peer that does not read can make it grow.
+/// The owner must drain and send [`Connection::output`], and should stop receiving while a lot of
+/// output is pending. Otherwise a peer that never reads can grow it without bound.
 pub struct Connection<D> {
     side: Side,
     limits: Limits,
     awaits: Awaits,
-    /// The beginning of a frame.
+    /// An incomplete frame.
     partial: Vec<u8>,
     block: Option<Block>,
     decoder: Decoder,
@@ -98,29 +96,29 @@ pub struct Connection<D> {
     streams: Streams<D>,
     patience: Patience,
 
-    /// The last stream that the peer has opened.
+    /// The highest stream ID the peer has opened.
     last: u32,
-    /// Streams that we have ended before the peer did. It may not know that yet.
+    /// Streams we closed recently, for which the peer may still have frames in flight.
     ended: VecDeque<u32>,
     credit: Credit,
 
     out: Vec<u8>,
-    /// Streams that have something to send and are allowed to.
+    /// Streams that have data to send and window to send it.
     queue: VecDeque<u32>,
-    /// Bytes that the peer wants to receive on all streams together.
+    /// The connection's send window.
     window: i64,
-    /// The same for each new stream.
+    /// The initial send window of each stream.
     stream_window: i64,
-    /// No stream has a larger `window_offset`.
+    /// Upper bound on every stream's `window_offset`.
     window_offset_max: i64,
-    /// Streams that have data to send, and have used up their own window.
+    /// Streams that have data to send but have exhausted their own window.
     stalled: BTreeSet<u32>,
-    /// Whether the peer was told that we accept no more streams, and whether it has confirmed that.
+    /// `Some` once we have sent a graceful GOAWAY; `Some(true)` once the peer has acknowledged it.
     leaving: Option<bool>,
 
-    /// A client's next stream.
+    /// The ID of a client's next stream.
     next: u32,
-    /// Streams that a client may have open.
+    /// The server's limit on a client's concurrent streams.
     peer_streams_max: u32,
     /// The server accepts no more streams.
     is_left: bool,
@@ -128,20 +126,18 @@ pub struct Connection<D> {
     data: PhantomData<D>,
 }
 
-/// While this much output waits, no more data is added to it.
+/// No more DATA frames are written while this much output is pending.
 const OUT_BYTES_MAX: usize = 128 << 10;
 
-/// See `ended` in [`Connection`].
+/// Capacity of [`Connection`]'s `ended` queue.
 const ENDED_MAX: usize = 128;
 
 impl<D: Buf> Connection<D> {
-    /// The side of a server.
     #[must_use]
     pub fn server(limits: Limits) -> Connection<D> {
         Connection::new(Side::Server, limits)
     }
 
-    /// The side of a client.
     #[must_use]
     pub fn client(limits: Limits) -> Connection<D> {
         Connection::new(Side::Client, limits)
@@ -179,14 +175,15 @@ impl<D: Buf> Connection<D> {
         connection
     }
 
-    /// Takes bytes of the peer, which may end anywhere. `now` is the time at which they arrived.
+    /// Processes bytes from the peer, which need not end on a frame boundary. `now` is their
+    /// arrival time.
     ///
-    /// # Errors
-    /// The peer broke the protocol, or wastes our time. Send the output and close the connection.
+    /// Fails if the peer violates the protocol or exceeds the flood limit. The caller must then
+    /// send the output and close the connection.
     pub fn receive(&mut self, now: Instant, bytes: &[u8], inbox: &mut Inbox) -> Result<(), Ended> {
         let received = self.receive_frames(now, bytes, inbox);
         if received.is_err() {
-            // Otherwise the next connection with this inbox would start the requests of this one.
+            // Otherwise the next connection to use this inbox would run these requests.
             inbox.opened.clear();
         }
         received
@@ -200,7 +197,7 @@ impl<D: Buf> Connection<D> {
     ) -> Result<(), Ended> {
         self.patience.set_now(now);
         while !self.partial.is_empty() && !bytes.is_empty() {
-            // Completes the frame, and leaves the rest where it is.
+            // Copy only enough to complete the partial frame.
             let missing = self.next_len(&self.partial) - self.partial.len();
             let (part, rest) = bytes.split_at(missing.min(bytes.len()));
             self.partial.extend_from_slice(part);
@@ -216,17 +213,17 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
-    /// The length of what comes next, as far as that is known.
+    /// The length of the next frame or preface, as far as `bytes` reveals it.
     fn next_len(&self, bytes: &[u8]) -> usize {
         match bytes.first_chunk() {
             _ if self.awaits == Awaits::Preface => PREFACE.len(),
             None => HEAD_BYTES,
-            // `take` refuses longer ones.
+            // `take` rejects larger frames.
             Some(head) => HEAD_BYTES + FrameHead::read(head).len.min(PAYLOAD_MAX),
         }
     }
 
-    /// Takes whole frames and returns the rest.
+    /// Processes complete frames and returns the remainder.
     fn take<'a>(&mut self, mut bytes: &'a [u8], inbox: &mut Inbox) -> Result<&'a [u8], Ended> {
         if self.awaits == Awaits::Preface {
             let have = bytes.len().min(PREFACE.len());
@@ -247,19 +244,19 @@ impl<D: Buf> Connection<D> {
             let Some((payload, rest)) = rest.split_at_checked(head.len) else { break };
             match self.frame(head, payload, inbox) {
                 Ok(()) => {}
-                // Such a stream cannot be reset.
+                // An idle stream cannot be reset.
                 Err(Fault::Stream(stream, reason)) if self.is_idle(stream) => {
                     return Err(self.end(reason, ""));
                 }
                 Err(Fault::Stream(stream, reason)) => {
                     self.reset(stream, reason);
-                    // A peer can make us reset streams as cheaply as it can reset them itself.
+                    // Provoking a reset is as cheap for the peer as sending one.
                     if self.spend(2).is_err() {
                         return Err(self.end(Reason::ENHANCE_YOUR_CALM, ""));
                     }
                 }
                 Err(Fault::Connection(reason)) => return Err(self.end(reason, "")),
-                // grpc-go's word, which its clients know.
+                // grpc-go's debug string, which its clients recognize.
                 Err(Fault::TooManyPings) => {
                     return Err(self.end(Reason::ENHANCE_YOUR_CALM, "too_many_pings"));
                 }
@@ -289,12 +286,13 @@ impl<D: Buf> Connection<D> {
             frame::GOAWAY => self.peer_leaves(head, payload),
             frame::PRIORITY => self.priority(head.stream, payload),
             frame::PUSH_PROMISE => protocol_error,
-            // Extensions that we do not know.
+            // Unknown extension frames are ignored.
             _ => self.spend(1),
         }
     }
 
-    /// Counts frames that bring nothing. A client has chosen its server, and some ping after each answer.
+    /// Charges unproductive frames against the flood limit. Clients skip this: they chose their
+    /// server, and some servers ping after every response.
     fn spend(&mut self, units: u32) -> Result<(), Fault> {
         if self.side == Side::Client {
             return Ok(());
@@ -302,12 +300,11 @@ impl<D: Buf> Connection<D> {
         self.patience.spend(units).map_err(|_| Fault::Connection(Reason::ENHANCE_YOUR_CALM))
     }
 
-    /// Open streams.
     #[must_use]
     pub fn open_streams(&self) -> usize {
         self.streams.len()
     }
 }
 
-/// The flow-control windows of a new connection and its streams.
+/// The initial flow-control window of a connection and of each stream.
 const WINDOW: i32 = 65_535;

@@ -1,4 +1,4 @@
-//! Heads, data and resets of the peer.
+//! Incoming HEADERS, DATA and RST_STREAM frames.
 
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -10,8 +10,8 @@ use crate::frame::{self, Fault, FrameHead, Reason, number};
 use crate::head::{Head, Place};
 use crate::stream::{Gone, Stream};
 
-/// Heads that are longer than this cost patience.
-const LONG_HEAD_BYTES: usize = 4 << 10;
+/// Header lists larger than this count against the flood limit.
+const LARGE_HEAD_BYTES: usize = 4 << 10;
 
 impl<D: Buf> Connection<D> {
     pub(super) fn headers(
@@ -30,7 +30,7 @@ impl<D: Buf> Connection<D> {
             }
         }
         if head.has(frame::END_HEADERS) {
-            return self.whole_head(head, block, inbox);
+            return self.on_header_block(head, block, inbox);
         }
         self.block = Some(Block { first: head, bytes: block.to_vec() });
         Ok(())
@@ -42,7 +42,7 @@ impl<D: Buf> Connection<D> {
         payload: &[u8],
         inbox: &mut Inbox,
     ) -> Result<(), Fault> {
-        // An empty frame would add nothing, so it costs the same as a long one.
+        // Charge per frame: empty frames would never reach the size limit.
         self.spend(10)?;
         let Some(mut block) = self.block.take().filter(|block| block.first.stream == head.stream)
         else {
@@ -53,14 +53,14 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Connection(Reason::ENHANCE_YOUR_CALM));
         }
         if head.has(frame::END_HEADERS) {
-            return self.whole_head(block.first, &block.bytes, inbox);
+            return self.on_header_block(block.first, &block.bytes, inbox);
         }
         self.block = Some(block);
         Ok(())
     }
 
-    /// Takes a complete head: the one of a new request or of an answer, or trailers.
-    fn whole_head(
+    /// Handles a complete header block: a request, a response or trailers.
+    fn on_header_block(
         &mut self,
         first: FrameHead,
         block: &[u8],
@@ -92,8 +92,8 @@ impl<D: Buf> Connection<D> {
         }
         let head = head?;
         if awaits_answer {
-            let is_preliminary = head.get(":status").is_some_and(|status| status[0] == b'1');
-            if !is_preliminary {
+            let is_informational = head.get(":status").is_some_and(|status| status[0] == b'1');
+            if !is_informational {
                 stream.missing = head.content_length.filter(|_| !is_last);
                 stream.is_answered = true;
                 stream.head = Some(head);
@@ -131,7 +131,8 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
-    /// Decodes and checks a head. Every head must pass here, because it can change the table.
+    /// Decodes and validates a header block. Every block must be decoded, because it can change the
+    /// HPACK table.
     fn decode(
         &mut self,
         stream: u32,
@@ -150,9 +151,9 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Stream(stream, Reason::ENHANCE_YOUR_CALM));
         }
         head.check(place).map_err(|_| Fault::Stream(stream, Reason::PROTOCOL_ERROR))?;
-        if head.size() > LONG_HEAD_BYTES {
-            // A few bytes can refer to long fields in the table, and each request copies them.
-            self.spend((inbox.head.size() / LONG_HEAD_BYTES * 4) as u32)?;
+        if head.size() > LARGE_HEAD_BYTES {
+            // A few bytes can reference large table entries, which each request then copies.
+            self.spend((inbox.head.size() / LARGE_HEAD_BYTES * 4) as u32)?;
         }
         let head = Rc::new(inbox.head.clone());
         if is_stable {
@@ -185,13 +186,14 @@ impl<D: Buf> Connection<D> {
             let left = missing.checked_sub(data.len() as u64);
             *missing = left.ok_or(Fault::Stream(id, Reason::PROTOCOL_ERROR))?;
         }
-        // Padding, or data that nobody reads. The peer may send no more of the latter on this stream.
+        // Padding and discarded data count as read. Discarded data does not reopen the stream's
+        // window.
         let read = payload.len() - unread;
         let more = if stream.is_ignored { 0 } else { stream.credit.read(read) };
         if more > 0 {
             frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
         }
-        // Also if nothing was read: what was read before may be due now.
+        // Even if `read` is 0: an update for earlier reads may now be due.
         self.read(read);
         if head.has(frame::END_STREAM) {
             return self.receive_end(id);
@@ -205,7 +207,7 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
-    /// The peer sends nothing more on this stream.
+    /// Handles END_STREAM.
     fn receive_end(&mut self, id: u32) -> Result<(), Fault> {
         let Some(stream) = self.streams.get_mut(&id) else { return Ok(()) };
         if stream.missing.is_some_and(|missing| missing > 0) {
@@ -224,14 +226,14 @@ impl<D: Buf> Connection<D> {
         if self.is_idle(id) {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
-        // Cancelling is the normal end of a watch, and a client may cancel any number of them together. Only a request that
-        // is reset before its response has begun is wasted work.
+        // Cancellation is how a watch normally finishes, and a client may cancel any number
+        // together. Only a request reset before its response starts is wasted work.
         let cost = self.streams.get(&id).map_or(1, |stream| if stream.is_answered { 0 } else { 2 });
         self.close(id, Reason(number(payload)));
         self.spend(cost)
     }
 
-    /// Ends a stream, and tells the peer.
+    /// Closes a stream and sends RST_STREAM.
     pub fn reset(&mut self, id: u32, reason: Reason) {
         frame::put_number(&mut self.out, frame::RST_STREAM, id, reason.0);
         self.close(id, reason);
@@ -244,7 +246,7 @@ impl<D: Buf> Connection<D> {
         id & 1 == 0 || id >= next
     }
 
-    /// Notes that the peer may still send something on a stream that we have ended.
+    /// Records that the peer may still send frames on a stream we have closed.
     pub(super) fn remember_ended(&mut self, id: u32) {
         if self.ended.len() == ENDED_MAX {
             self.ended.pop_front();
@@ -252,7 +254,7 @@ impl<D: Buf> Connection<D> {
         self.ended.push_back(id);
     }
 
-    /// Forgets a stream. A client's stays until it is released, so that the reason can be read.
+    /// Closes a stream. A client keeps it until it is released, so the caller can read the reason.
     pub(super) fn close(&mut self, id: u32, reason: Reason) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.wake_reader();
@@ -261,7 +263,7 @@ impl<D: Buf> Connection<D> {
             self.stalled.remove(&id);
         }
         if self.side == Side::Client {
-            // An answer that has arrived completely stays valid.
+            // A fully received response stays valid.
             if !stream.is_received {
                 stream.reset = Some(reason);
             }
@@ -273,12 +275,12 @@ impl<D: Buf> Connection<D> {
         self.streams.remove(&id);
         self.read(unread);
         if self.queue.len() > 32 + 2 * self.streams.len() {
-            // Most of them do not exist any more.
+            // Most queued streams no longer exist.
             self.queue.retain(|id| self.streams.contains_key(id));
         }
     }
 
-    /// Lets the peer send as much again on this connection.
+    /// Returns `count` bytes to the connection's receive window.
     pub(super) fn read(&mut self, count: usize) {
         let more = self.credit.read(count);
         if more > 0 {
@@ -286,7 +288,7 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Takes the data that has arrived, if no more will.
+    /// Takes the entire body, if it has been received completely.
     pub fn take_whole(&mut self, id: u32) -> Option<Bytes> {
         let stream = self.streams.get_mut(&id).filter(|stream| stream.is_received)?;
         let data = std::mem::take(&mut stream.body).freeze();
@@ -294,10 +296,7 @@ impl<D: Buf> Connection<D> {
         Some(data)
     }
 
-    /// Takes the data that has arrived; `None` after its end.
-    ///
-    /// # Errors
-    /// The stream has ended early.
+    /// Takes the buffered data; `None` at the end of the stream. Fails if the stream was reset.
     pub fn poll_data(
         &mut self,
         id: u32,
@@ -325,7 +324,7 @@ impl<D: Buf> Connection<D> {
         Poll::Ready(Ok(Some(data)))
     }
 
-    /// Nobody reads what has arrived, and what still comes.
+    /// Discards the stream's buffered and future data.
     pub fn ignore(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.is_ignored = true;

@@ -1,4 +1,4 @@
-//! What we send on streams.
+//! Outgoing HEADERS and DATA frames, and scheduling between streams.
 
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -11,12 +11,12 @@ use crate::head::Head;
 use crate::stream::{End, Gone};
 
 impl<D: Buf> Connection<D> {
-    /// The bytes for the peer. Take them, and then call [`Connection::progress`].
+    /// The bytes to send to the peer. Drain them, then call [`Connection::progress`].
     pub fn output(&mut self) -> &mut Vec<u8> {
         &mut self.out
     }
 
-    /// Answers a request: with a head, and with data if there is some. Nothing happens if the client has reset it.
+    /// Sends response headers and optional data. Does nothing if the client has reset the stream.
     pub fn answer(&mut self, id: u32, head: &Rc<Head>, chunk: Option<D>, end: End) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.is_answered = true;
@@ -28,7 +28,8 @@ impl<D: Buf> Connection<D> {
         self.send(id, chunk, end);
     }
 
-    /// Sends data, as soon as the peer wants it, and then the end. The data before it must have been sent.
+    /// Sends `chunk` as flow control allows, followed by `end`. The previous chunk must have been
+    /// sent.
     pub fn send(&mut self, id: u32, chunk: Option<D>, end: End) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_sent) else {
             return;
@@ -41,10 +42,7 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Ready when the data was sent, so that there can be more.
-    ///
-    /// # Errors
-    /// The stream has ended early.
+    /// Ready once the previous chunk has been sent. Fails if the stream was reset.
     pub fn poll_sent(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<Result<(), Gone>> {
         match self.streams.get_mut(&id) {
             None => Poll::Ready(Err(Gone(Reason::CANCEL))),
@@ -58,7 +56,7 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Adds more data to the output. Call it when the output was taken.
+    /// Refills the output. Call this after draining it.
     pub fn progress(&mut self) {
         while self.out.len() < OUT_BYTES_MAX
             && let Some(id) = self.queue.pop_front()
@@ -68,14 +66,14 @@ impl<D: Buf> Connection<D> {
                 self.write(id);
             }
             if self.window <= 0 && !self.queue.is_empty() {
-                // Most of the others need the window, too. They go on with the next update.
+                // The connection window is exhausted. Resume on the next WINDOW_UPDATE.
                 return;
             }
         }
     }
 
-    /// Sends what the peer and the output have room for. Long data leaves one frame at a time, so that streams take
-    /// turns.
+    /// Writes what the windows and the output buffer allow. Large chunks go out one frame at a time
+    /// so that streams are interleaved.
     fn write(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if let Some(chunk) = &mut stream.chunk {
@@ -108,7 +106,7 @@ impl<D: Buf> Connection<D> {
         self.finish(id);
     }
 
-    /// Queues a stream that has data left. Without a window of its own, it stalls until the peer enlarges that.
+    /// Queues a stream that has data left, or stalls it until the peer enlarges its window.
     pub(super) fn schedule(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if self.stream_window + stream.window_offset <= 0 {
@@ -118,7 +116,7 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Everything was sent on this stream.
+    /// Marks a stream as fully sent.
     pub(super) fn finish(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.is_sent = true;

@@ -1,4 +1,4 @@
-//! Decodes heads.
+//! The HPACK decoder.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -6,29 +6,30 @@ use std::rc::Rc;
 use super::{Corrupt, FIELD_OVERHEAD, TABLE_BYTES_MAX, huffman, statics};
 use crate::head::{Head, Place};
 
-/// A head that says the same as one before is not decoded again, if that was one of the last few.
+/// Number of recent header blocks whose decoded form is cached.
 const KNOWN_MAX: usize = 4;
 
-/// Longer ones are always decoded.
+/// Larger blocks are not cached.
 const KNOWN_BYTES_MAX: usize = 256;
 
-/// Names that are copied from the table for one head have at most this many times the size of the longest head.
+/// Limit on the name bytes copied from the table per block, as a multiple of the maximum header
+/// list size.
 const COPIED_MAX: usize = 4;
 
-/// The table of the peer's fields.
 #[derive(Debug)]
 pub(crate) struct Decoder {
-    /// The newest first.
+    /// The dynamic table, most recent entry first.
     fields: VecDeque<Field>,
     size: usize,
     size_max: usize,
-    /// Encoded heads that leave the table as it is, with what they say while it is as it is.
+    /// Blocks that do not modify the table, with their decoded form. Cleared when the table
+    /// changes.
     known: Vec<(Place, Box<[u8]>, Rc<Head>)>,
-    /// The next place in `known` that is used again.
+    /// The next slot in `known` to overwrite.
     next: usize,
 }
 
-/// Name and value in one piece, and the length of the name.
+/// The concatenated name and value, and the name's length.
 #[derive(Debug)]
 struct Field(Box<[u8]>, usize);
 
@@ -40,15 +41,15 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// A head that was decoded and checked before, if it is known what `block` says.
+    /// Returns the cached, already validated header list for `block`.
     pub(crate) fn known(&self, place: Place, block: &[u8]) -> Option<&Rc<Head>> {
         let same =
             |(own_place, own, _): &&(Place, Box<[u8]>, _)| **own == *block && *own_place == place;
         self.known.iter().find(same).map(|(_, _, head)| head)
     }
 
-    /// Keeps a head for [`Decoder::known`]. It must just have been decoded from `block` without a change of the table,
-    /// and have passed all checks.
+    /// Caches a header list for [`Decoder::known`]. It must just have been decoded from `block`
+    /// without changing the table, and have passed validation.
     pub(crate) fn keep(&mut self, place: Place, block: &[u8], head: &Rc<Head>) {
         if block.len() > KNOWN_BYTES_MAX {
             return;
@@ -61,8 +62,8 @@ impl Decoder {
         self.next = (self.next + 1) % KNOWN_MAX;
     }
 
-    /// Decodes a head into `head`. Fields beyond `size_max` bytes are left out, and make the size of the head larger than
-    /// `size_max`. Returns whether the table stayed as it was.
+    /// Decodes `block` into `head` and returns whether the table is unchanged. Fields beyond
+    /// `size_max` bytes are dropped; the caller detects this by `head`'s size exceeding `size_max`.
     pub(crate) fn decode(
         &mut self,
         mut block: &[u8],
@@ -90,15 +91,15 @@ impl Decoder {
                 }
                 continue;
             }
-            let enters = first & 0x40 != 0;
-            let index = integer(&mut block, if enters { 6 } else { 4 })?;
+            let is_indexed = first & 0x40 != 0;
+            let index = integer(&mut block, if is_indexed { 6 } else { 4 })?;
             let mut text = Vec::new();
             match index {
                 0 => string(&mut block, &mut text)?,
                 _ => text.extend_from_slice(self.field(index)?.0),
             }
             let name_len = text.len();
-            // A few bytes can refer to a long name again and again.
+            // A few bytes can reference a long name many times.
             copied += name_len;
             if copied > size_max.saturating_mul(COPIED_MAX) {
                 return Err(Corrupt);
@@ -107,7 +108,7 @@ impl Decoder {
             if has_room {
                 head.add(&text[..name_len], &text[name_len..]);
             }
-            if enters {
+            if is_indexed {
                 self.insert(Field(text.into(), name_len));
                 is_stable = false;
             }
@@ -125,7 +126,7 @@ impl Decoder {
         Ok(text.split_at(*name_len))
     }
 
-    /// A field that is larger than the table empties it (RFC 7541, 4.4).
+    /// An entry larger than the table empties it (RFC 7541, 4.4).
     fn insert(&mut self, field: Field) {
         let size = field.0.len() + FIELD_OVERHEAD;
         self.evict(self.size_max.saturating_sub(size));
@@ -146,12 +147,12 @@ impl Decoder {
     }
 }
 
-/// Reads an integer whose first part has `bits` bits. More than five further bytes are not needed for anything.
+/// Reads an integer with a `bits`-bit prefix. Rejects more than five continuation bytes.
 fn integer(block: &mut &[u8], bits: u32) -> Result<usize, Corrupt> {
     let (&first, mut rest) = block.split_first().ok_or(Corrupt)?;
-    let most = (1 << bits) - 1;
-    let mut value = usize::from(first) & most;
-    if value == most {
+    let prefix_max = (1 << bits) - 1;
+    let mut value = usize::from(first) & prefix_max;
+    if value == prefix_max {
         for shift in [0, 7, 14, 21, 28] {
             let (&byte, after) = rest.split_first().ok_or(Corrupt)?;
             rest = after;
@@ -169,11 +170,11 @@ fn integer(block: &mut &[u8], bits: u32) -> Result<usize, Corrupt> {
 }
 
 fn string(block: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Corrupt> {
-    let is_coded = block.first().ok_or(Corrupt)? & 0x80 != 0;
+    let is_huffman = block.first().ok_or(Corrupt)? & 0x80 != 0;
     let len = integer(block, 7)?;
     let (text, rest) = block.split_at_checked(len).ok_or(Corrupt)?;
     *block = rest;
-    if is_coded {
+    if is_huffman {
         return huffman::decode(text, out);
     }
     out.extend_from_slice(text);

@@ -1,27 +1,26 @@
-//! Encodes heads. Only those that come again enter the peer's table, and nothing ever leaves it, so that a head that was
-//! sent before has the same few bytes each time.
+//! The HPACK encoder. It indexes only repeated header lists and never evicts, so a list that was
+//! sent before encodes to the same few bytes every time.
 
 use std::rc::Rc;
 
 use super::{FIELD_OVERHEAD, TABLE_BYTES_MAX, statics};
 use crate::head::Head;
 
-/// Heads whose encoded form is kept.
+/// Number of header lists whose encoding is cached.
 const KNOWN_MAX: usize = 4;
 
 /// Name and value.
 type Field = (Box<[u8]>, Box<[u8]>);
 
-/// What we have entered in the peer's table.
 #[derive(Debug)]
 pub(crate) struct Encoder {
-    /// The oldest first.
+    /// The dynamic table, oldest entry first.
     fields: Vec<Field>,
     size: usize,
     size_max: usize,
-    /// The peer must be told `size_max`, and forget its table.
+    /// The next block must empty the peer's table and announce the new `size_max`.
     is_smaller: bool,
-    /// Heads all of whose fields are in the tables, with their encoded form.
+    /// Fully indexed header lists and their encoding.
     known: Vec<(Rc<Head>, Box<[u8]>)>,
     next: usize,
 }
@@ -35,7 +34,7 @@ impl Default for Encoder {
 }
 
 impl Encoder {
-    /// The peer's limit for its table.
+    /// Applies the peer's table size limit.
     pub(crate) fn set_size_max(&mut self, size_max: usize) {
         if size_max < self.size_max {
             self.size_max = size_max;
@@ -47,7 +46,6 @@ impl Encoder {
         }
     }
 
-    /// Appends an encoded head.
     pub(crate) fn encode(&mut self, head: &Rc<Head>, out: &mut Vec<u8>) {
         if let Some((_, known)) = self.known.iter().find(|(own, _)| Rc::ptr_eq(own, head)) {
             out.extend_from_slice(known);
@@ -72,8 +70,8 @@ impl Encoder {
         }
     }
 
-    /// Appends a field. Returns whether the tables already had it.
-    fn field(&mut self, name: &[u8], value: &[u8], may_enter: bool, out: &mut Vec<u8>) -> bool {
+    /// Appends a field. Returns whether it was already indexed.
+    fn field(&mut self, name: &[u8], value: &[u8], may_index: bool, out: &mut Vec<u8>) -> bool {
         let statics =
             || statics::FIELDS.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         if let Some(at) = statics().position(|own| own == (name, value)) {
@@ -86,18 +84,18 @@ impl Encoder {
             return true;
         }
         let size = name.len() + value.len() + FIELD_OVERHEAD;
-        let enters = may_enter && self.size + size <= self.size_max;
-        let of_name = statics().position(|(own, _)| own == name).map_or(0, |at| at + 1);
-        let (kind, bits) = if enters { (0x40, 6) } else { (0, 4) };
-        integer(out, kind, bits, of_name);
-        if of_name == 0 {
+        let is_indexed = may_index && self.size + size <= self.size_max;
+        let name_index = statics().position(|(own, _)| own == name).map_or(0, |at| at + 1);
+        let (kind, bits) = if is_indexed { (0x40, 6) } else { (0, 4) };
+        integer(out, kind, bits, name_index);
+        if name_index == 0 {
             string(out, name);
         }
         string(out, value);
-        if enters {
+        if is_indexed {
             self.size += size;
             self.fields.push((name.into(), value.into()));
-            // The indexes of all fields have changed.
+            // Inserting shifts every dynamic index.
             self.known.clear();
             self.next = 0;
         }
@@ -106,12 +104,12 @@ impl Encoder {
 }
 
 fn integer(out: &mut Vec<u8>, kind: u8, bits: u32, value: usize) {
-    let most = (1 << bits) - 1;
-    if value < most {
+    let prefix_max = (1 << bits) - 1;
+    if value < prefix_max {
         return out.push(kind | value as u8);
     }
-    out.push(kind | most as u8);
-    let mut rest = value - most;
+    out.push(kind | prefix_max as u8);
+    let mut rest = value - prefix_max;
     while rest >= 0x80 {
         out.push(rest as u8 | 0x80);
         rest >>= 7;

@@ -1,21 +1,22 @@
-//! The Huffman code for strings (RFC 7541, 5.2 and appendix B). It is canonical: the lengths of the codes determine the
-//! codes.
+//! Huffman decoding of strings (RFC 7541, 5.2 and appendix B). The code is canonical, so the code
+//! lengths determine the codes.
 
 use super::Corrupt;
 
-/// Codes up to this length are found with one look-up. Nearly all text has only such codes.
+/// Codes up to this length take a single table lookup. They cover nearly all text.
 const SHORT_BITS: usize = 9;
 const LONGEST_BITS: usize = 30;
 
-/// The symbol that ends the code. It must not occur.
+/// The EOS symbol, which must not appear in a string.
 const END: usize = 256;
 
 struct Codes {
-    /// Symbol and length for the next [`SHORT_BITS`] bits. Longer codes have the length 0.
+    /// Symbol and code length, indexed by the next [`SHORT_BITS`] bits. Length 0 means a longer
+    /// code.
     short: [(u8, u8); 1 << SHORT_BITS],
     /// All symbols, ordered by their code.
     symbols: [u16; END + 1],
-    /// For each length, its first code and the place of that in `symbols`.
+    /// For each length, its first code and that code's index in `symbols`.
     first: [(u32, u32); LONGEST_BITS + 2],
 }
 
@@ -51,10 +52,10 @@ const fn codes() -> Codes {
     codes
 }
 
-/// Appends the decoded text.
+/// Appends the decoded text to `out`.
 pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), Corrupt> {
     let mut coded = coded.iter();
-    // The next bits, from the highest down, and how many there are.
+    // A left-aligned bit buffer and the number of valid bits in it.
     let (mut bits, mut count) = (0_u64, 0);
     loop {
         while count <= 56
@@ -69,7 +70,7 @@ pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), Corrupt> {
             len => (symbol, usize::from(len)),
         };
         if len > count {
-            // The rest of the last byte must be the beginning of the end's code, which consists of ones.
+            // Padding must be a prefix of the EOS code, which is all ones.
             let is_padding = count < 8 && bits.leading_ones() as usize >= count;
             return if is_padding { Ok(()) } else { Err(Corrupt) };
         }
@@ -86,19 +87,19 @@ fn long(bits: u64) -> Result<(u8, usize), Corrupt> {
         let ((first, place), (_, next_place)) = (CODES.first[len], CODES.first[len + 1]);
         if code >= first && code - first < next_place - place {
             let symbol = CODES.symbols[(place + code - first) as usize];
-            // The end's code has only ones. Padding looks like it, with fewer bits than it has.
+            // Padding also matches the all-ones EOS code.
             return Ok((u8::try_from(symbol).unwrap_or_default(), end_len(symbol, len)));
         }
     }
     Err(Corrupt)
 }
 
-/// The end is longer than any input, so that it is only accepted as padding.
+/// Reports EOS as longer than any input, so that it is accepted only as padding.
 fn end_len(symbol: u16, len: usize) -> usize {
     if usize::from(symbol) == END { usize::MAX } else { len }
 }
 
-/// Lengths of the codes of all bytes and of the end.
+/// Code lengths for every byte and for EOS.
 #[rustfmt::skip]
 const LENGTHS: [u8; END + 1] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28,

@@ -1,5 +1,5 @@
-//! HPACK (RFC 7541), the compression of header fields. Both sides of a connection keep the same table of fields, which
-//! each head can change, so no head may be skipped.
+//! HPACK header compression (RFC 7541). Both ends of a connection maintain the same dynamic table.
+//! Any header block can change it, so none may be skipped.
 
 mod decoder;
 mod encoder;
@@ -9,13 +9,13 @@ mod statics;
 pub(crate) use decoder::Decoder;
 pub(crate) use encoder::Encoder;
 
-/// Bytes of the table that each side keeps for the other: the default of the protocol. We never ask for another size.
+/// Size of the dynamic table. This is the protocol default; we never advertise another.
 const TABLE_BYTES_MAX: usize = 4096;
 
-/// What the RFC adds to the size of each field in the table.
+/// Per-entry overhead that the RFC adds to the table size.
 const FIELD_OVERHEAD: usize = 32;
 
-/// A head cannot be decoded, so both tables may differ from now on.
+/// A header block could not be decoded, so the two tables may have diverged.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Corrupt;
 

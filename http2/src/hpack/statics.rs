@@ -1,6 +1,6 @@
-//! The fields that both sides know from the beginning (RFC 7541, appendix A).
+//! The HPACK static table (RFC 7541, appendix A).
 
-/// Field N of the RFC has the index N − 1.
+/// The RFC's entry N is at index N − 1.
 #[rustfmt::skip]
 pub(super) const FIELDS: [(&str, &str); 61] = [
     (":authority", ""), (":method", "GET"), (":method", "POST"), (":path", "/"), (":path", "/index.html"),

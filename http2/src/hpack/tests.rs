@@ -1,4 +1,5 @@
-//! Compares with another implementation: random heads on long-lived tables.
+//! Differential tests against another HPACK implementation, using random headers and long-lived
+//! tables.
 
 use std::rc::Rc;
 
@@ -12,12 +13,12 @@ use choices::Choices;
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn number(out: &mut Vec<u8>, kind: u8, bits: u32, value: usize) {
-    let most = (1 << bits) - 1;
-    if value < most {
+    let prefix_max = (1 << bits) - 1;
+    if value < prefix_max {
         return out.push(kind | value as u8);
     }
-    out.push(kind | most as u8);
-    let mut rest = value - most;
+    out.push(kind | prefix_max as u8);
+    let mut rest = value - prefix_max;
     while rest >= 128 {
         out.push(rest as u8 | 128);
         rest >>= 7;
@@ -25,7 +26,8 @@ fn number(out: &mut Vec<u8>, kind: u8, bits: u32, value: usize) {
     out.push(rest as u8);
 }
 
-/// A string. One that is marked as Huffman code is mostly random: both must agree whether it is valid, and what it says.
+/// Appends a string literal. Huffman-coded ones are mostly random bytes: both decoders must agree
+/// on their validity and value.
 fn string(choices: &mut Choices<'_>, out: &mut Vec<u8>) {
     const WORDS: [&[u8]; 5] = [b"te", b"trailers", b"grpc-timeout", b"4999m", b""];
     let text = match choices.below(4) {
@@ -48,7 +50,7 @@ fn block(choices: &mut Choices<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     if choices.below(10) == 0 {
         number(&mut out, 0x20, 5, choices.below(4097));
-        // A head with nothing else is an error for the other implementation.
+        // The other implementation rejects a block that contains only a size update.
         out.push(0x82);
     }
     for _ in 0..choices.below(8) {
@@ -78,7 +80,7 @@ fn fields(head: &Head) -> Fields {
 }
 
 #[test]
-fn heads_are_decoded_as_others_decode_them() {
+fn decoder_matches_the_reference_implementation() {
     choices::repeat(1_000, |choices| {
         let (mut own, mut theirs) = (Decoder::default(), loona_hpack::Decoder::new());
         theirs.set_max_allowed_table_size(4096);
@@ -95,7 +97,7 @@ fn heads_are_decoded_as_others_decode_them() {
 }
 
 #[test]
-fn heads_are_encoded_so_that_others_understand_them() {
+fn reference_implementation_decodes_our_encoding() {
     choices::repeat(100, |choices| {
         let (mut encoder, mut theirs) = (Encoder::default(), loona_hpack::Decoder::new());
         let head = |at: usize| {
@@ -117,7 +119,7 @@ fn heads_are_encoded_so_that_others_understand_them() {
 }
 
 #[test]
-fn a_long_name_is_not_copied_for_ever() {
+fn copying_of_long_names_is_bounded() {
     let mut decoder = Decoder::default();
     let mut decode = |block: &[u8]| decoder.decode(block, &mut Head::default(), 8 << 10);
     let name = [&[0x40, 0x7f, 0x81, 0x0b][..], &[b'n'; 1536], &[0]].concat();
@@ -127,7 +129,7 @@ fn a_long_name_is_not_copied_for_ever() {
 }
 
 #[test]
-fn a_head_that_comes_again_has_a_few_bytes() {
+fn repeated_headers_encode_to_a_few_bytes() {
     let head = Head::repeated().with(":status", "200").with("content-type", "application/grpc");
     let (head, mut encoder) = (Rc::new(head), Encoder::default());
     let mut encoded = || {

@@ -1,26 +1,25 @@
-//! Random choices that a seed or the bytes of a fuzzer determine.
+//! Pseudo-random choices, driven by a seed or by fuzzer input.
 
-/// A source of choices.
 pub struct Choices<'a> {
     bytes: std::slice::Iter<'a, u8>,
-    /// Goes on when the bytes are used up; 0 for a fuzzer, whose inputs end with the smallest choices.
+    /// PRNG state, used once `bytes` is exhausted. It is 0 for fuzzer input, so the remaining
+    /// choices are all 0.
     state: u64,
 }
 
 impl Choices<'_> {
-    /// The choices of a fuzzer.
+    /// Draws choices from fuzzer input.
     #[allow(dead_code, reason = "not every test needs it")]
     pub fn of(bytes: &[u8]) -> Choices<'_> {
         Choices { bytes: bytes.iter(), state: 0 }
     }
 
-    /// Other choices that the same seed determines.
+    /// Returns an owned generator derived from the same seed.
     #[allow(dead_code, reason = "not every test needs it")]
     pub fn detached(&mut self) -> Choices<'static> {
         Choices { bytes: [].iter(), state: self.state | 1 }
     }
 
-    /// Any byte.
     pub fn byte(&mut self) -> u8 {
         if let Some(&byte) = self.bytes.next() {
             return byte;
@@ -32,7 +31,7 @@ impl Choices<'_> {
         (self.state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 56) as u8
     }
 
-    /// A number below `end`.
+    /// Returns a number in `0..end`.
     pub fn below(&mut self, end: usize) -> usize {
         let number = if end <= 256 {
             usize::from(self.byte())
@@ -43,7 +42,8 @@ impl Choices<'_> {
     }
 }
 
-/// Runs a test with many seeds. `CORED_SEED` runs it with one, `CORED_TIMES` multiplies their number.
+/// Runs a test with `count` seeds. `CORED_SEED` selects a single seed; `CORED_TIMES` multiplies
+/// `count`.
 pub fn repeat(count: u64, test: impl Fn(&mut Choices<'_>)) {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("CORED_SEED") {
@@ -54,7 +54,7 @@ pub fn repeat(count: u64, test: impl Fn(&mut Choices<'_>)) {
         let state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let run = || test(&mut Choices { bytes: [].iter(), state });
         if let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)) {
-            eprintln!("CORED_SEED={seed} repeats this");
+            eprintln!("CORED_SEED={seed} reproduces this");
             std::panic::resume_unwind(panic);
         }
     }
