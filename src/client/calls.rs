@@ -1,4 +1,4 @@
-//! The calls of the API, by the type of their request.
+//! Maps each request type to its gRPC method and response type.
 
 use cored_proto::METHODS;
 use cored_proto::etcdserverpb::*;
@@ -9,24 +9,22 @@ use cored_proto::v3electionpb::{
 use cored_proto::v3lockpb::{LockRequest, LockResponse};
 use prost::Message;
 
-/// The request of a call.
+/// A request message.
 pub trait Call: Message {
-    /// What the server answers, once or many times.
+    /// The response message.
     type Answer: Answer;
-    /// The path of the method.
     const PATH: &'static str;
-    /// Whether the call changes nothing. Such a call can be repeated when it is unknown whether it was
-    /// executed.
+    /// Whether the call is read-only, and so safe to retry when its outcome is unknown.
     const IS_READ: bool;
 }
 
-/// What a server answers.
+/// A response message.
 pub trait Answer: Message + Default {
-    /// Describes the fields.
     fn shape() -> &'static Shape;
 }
 
-/// Makes the table below: path of the method, request and response. `read` marks calls that change nothing.
+/// Implements [`Call`] for each row: method path, request and response. `read` marks read-only
+/// calls.
 macro_rules! calls {
     ($($package:ident $path:literal $request:ident => $answer:ident $($read:ident)?;)*) => {$(
         impl Call for $request {
@@ -90,7 +88,7 @@ calls! {
     v3electionpb "Election/Resign" ResignRequest => ResignResponse;
 }
 
-/// Describes the responses of a method.
+/// Returns the shape of a method's response.
 fn output(path: &str) -> &'static Shape {
     let names = path[1..].split_once('/');
     let index = names.and_then(|(service, name)| cored_proto::index(service, name));
@@ -98,5 +96,6 @@ fn output(path: &str) -> &'static Shape {
     shape::find(method.output).expect("each response has a shape")
 }
 
-/// Reads a range in parts. The request is that of a range, too, so this call has a type of its own.
+/// The streaming range method. It shares `RangeRequest` with `Range`, so it cannot have its own
+/// [`Call`] impl.
 pub const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";

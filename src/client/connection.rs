@@ -1,4 +1,4 @@
-//! One connection to a member: opens it, and starts calls. It knows neither the messages nor other endpoints.
+//! A single connection to a member. It knows nothing about message types or other endpoints.
 
 use std::io;
 use std::rc::Rc;
@@ -16,87 +16,64 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-/// HTTP/2 flow control: bytes that the server may send before this client has read them. Large, for connections with
-/// a high latency.
+/// The HTTP/2 flow-control window, sized for high-latency links.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// Members close connections that ping more often, or without a call. etcd's clients have this limit, too.
+/// Members disconnect clients that ping more often, or with no call open. etcd's clients use the
+/// same minimum.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// The parameters of a connection.
+/// Where and how to connect.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// `host:port`, with or without `http://` or `https://`.
     pub endpoint: String,
-    /// The TLS settings; `None` without TLS.
     pub tls: Option<ClientConfig>,
-    /// The name that the server's certificate must have, if it is not its host.
+    /// Overrides the host name that the server certificate is verified against.
     pub server_name: Option<String>,
-    /// Time to connect.
     pub dial_timeout: Duration,
-    /// Time between pings.
     pub ping_every: Duration,
-    /// Time to answer a ping. A server that does not is treated as dead.
+    /// A server that takes longer to respond to a ping is considered dead.
     pub ping_patience: Duration,
-    /// Largest message that is accepted.
     pub receive_bytes_max: usize,
 }
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The endpoint is not valid.
     #[error("not an endpoint: {0}")]
     Endpoint(String),
-    /// The connection could not be opened.
     #[error("cannot connect: {0}")]
     Connect(#[from] io::Error),
-    /// The connection or the stream broke.
+    /// The connection was lost or the stream was reset.
     #[error(transparent)]
     Broken(client::Error),
-    /// The server does not answer pings.
-    #[error("the server does not answer any more")]
+    /// A keepalive ping timed out.
+    #[error("the server stopped responding")]
     Silent,
-    /// The server answered with an error.
+    /// The server returned an error status.
     #[error("{}", status_text(*.code, .message))]
-    Status {
-        /// The gRPC status code.
-        code: u32,
-        /// The server's message.
-        message: String,
-    },
-    /// The login was refused.
+    Status { code: u32, message: String },
+    /// Authentication failed.
     #[error(transparent)]
     Login(Box<Error>),
-    /// The answer is not valid gRPC.
-    #[error("not a gRPC answer: {0}")]
+    #[error("not a gRPC response: {0}")]
     NotGrpc(String),
-    /// A message of the server is longer than is accepted.
     #[error("the server sent a message of {len} bytes; at most {max} are accepted")]
-    TooLong {
-        /// Its length.
-        len: usize,
-        /// The longest one that is accepted.
-        max: usize,
-    },
-    /// The server has no such page. Only cored has those that this program needs.
+    TooLong { len: usize, max: usize },
+    /// The server lacks this HTTP endpoint. The ones `coredctl` uses exist only in cored.
     #[error("the server has no page {path} (HTTP status {status:?}); is it an etcd?")]
-    Page {
-        /// The path.
-        path: String,
-        /// The HTTP status.
-        status: String,
-    },
-    /// The command has timed out. The text is that of etcdctl.
+    Page { path: String, status: String },
+    /// The command timed out. The text matches etcdctl's.
     #[error("context deadline exceeded")]
     Deadline {
-        /// The endpoint and the error of the last attempt to connect, if there was one.
+        /// The endpoint and error of the last failed connection attempt.
         last: Option<(String, Box<Error>)>,
     },
 }
 
 impl Error {
-    /// Whether the server has refused the call. Then it would also refuse the next one.
+    /// Whether the server rejected the call, so that a retry would fail too.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
         match self {
@@ -112,7 +89,7 @@ impl Error {
         }
     }
 
-    /// Whether another endpoint may answer.
+    /// Whether the call might succeed on another endpoint.
     pub(super) fn is_transient(&self) -> bool {
         matches!(self, Error::Broken(_) | Error::Silent | Error::Status { code: UNAVAILABLE, .. })
     }
@@ -130,14 +107,14 @@ impl From<client::Error> for Error {
     }
 }
 
-/// Why a connection was closed whose server answers no pings.
+/// The close reason used when a keepalive ping times out.
 const SILENT: &str = "silent";
 
 const DEADLINE_EXCEEDED: u32 = 4;
-/// The code of a server that cannot answer now.
+/// The gRPC status code for a temporarily unavailable server.
 pub const UNAVAILABLE: u32 = 14;
 
-/// The server's own errors are shown as etcd's client does, by their message alone.
+/// Formats a status as etcd's client does: `etcdserver:` errors appear as the bare message.
 fn status_text(code: u32, message: &str) -> String {
     if message.starts_with("etcdserver: ") {
         return message.to_owned();
@@ -156,41 +133,32 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects.
-    ///
-    /// # Errors
-    /// [`Error`], also when the server does not answer in `dial_timeout`.
+    /// Connects, waiting at most `dial_timeout`.
     pub async fn open(target: &Target) -> Result<Connection, Error> {
         let address = address(&target.endpoint)?.to_owned();
         let socket = timeout(target.dial_timeout, dial(target)).await.map_err(late)??;
         let (client, served) = client::Client::new(socket, WINDOW_BYTES, target.receive_bytes_max);
         let silence = silence(client.downgrade(), target.ping_every, target.ping_patience);
-        // Reads and writes until the connection breaks or the server is silent.
+        // Drives the connection until it breaks or a ping times out.
         tokio::task::spawn_local(or(served, silence));
         Ok(Connection { client, address })
     }
 
-    /// Whether this call runs on this connection.
+    /// Whether `stream` runs on this connection.
     pub(super) fn has(&self, stream: &Stream) -> bool {
         stream.0.is_of(&self.client)
     }
 
-    /// Starts a call of the method `path`.
-    ///
-    /// # Errors
-    /// The connection is broken.
+    /// Starts a call to the method `path`.
     pub async fn start(&self, path: &str, token: Option<&str>) -> Result<Stream, Error> {
-        // With `hasleader`, a member that has lost its leader ends the watch. The client can then continue it on another
-        // member.
+        // With `hasleader`, a member that loses its leader cancels the watch, so the client can
+        // resume it on another member.
         let leader = path.ends_with("/Watch").then_some(("hasleader", "true"));
         let token = token.map(|token| ("token", token));
         self.start_with(path, token.into_iter().chain(leader)).await
     }
 
-    /// Starts a call of the method `path` with these metadata.
-    ///
-    /// # Errors
-    /// The connection is broken.
+    /// Starts a call to the method `path` with the given metadata.
     pub async fn start_with<'a>(
         &self,
         path: &str,
@@ -202,12 +170,12 @@ impl Connection {
     }
 }
 
-/// A call: messages in both directions.
+/// A bidirectional call.
 #[derive(Debug)]
 pub struct Stream(Call);
 
 impl Stream {
-    /// Sends a message, and ends this direction after the last one.
+    /// Sends a message. `is_last` closes the sending side.
     pub fn send(&mut self, message: &impl Message, is_last: bool) {
         self.0.send(frame(message), is_last);
     }
@@ -220,46 +188,34 @@ impl Stream {
         self.0.send(framed.freeze(), is_last);
     }
 
-    /// Sets the size of the largest message that is received, in bytes.
+    /// Sets the maximum size of incoming messages.
     pub fn accept(&mut self, bytes_max: usize) {
         self.0.accept(bytes_max);
     }
 
-    /// Ends this direction after the last message.
+    /// Closes the sending side.
     pub fn end(&mut self) {
         self.0.send(Bytes::new(), true);
     }
 
-    /// Sends the only message of a call. Returns the only one of the answer, which has at most `bytes_max`.
-    ///
-    /// # Errors
-    /// [`Error`], with the status of the call.
+    /// Makes a unary call with encoded messages. The response may be at most `bytes_max` bytes.
     pub async fn only_encoded(&mut self, message: &[u8], bytes_max: usize) -> Result<Bytes, Error> {
         self.send_encoded(message, true);
         self.resume_only(bytes_max).await
     }
 
-    /// Continues [`Stream::only_encoded`] with a higher limit, after it has returned [`Error::TooLong`].
-    ///
-    /// # Errors
-    /// [`Error`], with the status of the call.
+    /// Resumes [`Stream::only_encoded`] with a higher limit after it returned [`Error::TooLong`].
     pub async fn resume_only(&mut self, bytes_max: usize) -> Result<Bytes, Error> {
         self.0.accept(bytes_max);
         Ok(self.0.only().await?)
     }
 
-    /// As [`Stream::next`], without decoding the message.
-    ///
-    /// # Errors
-    /// [`Error`], with the status of the call.
+    /// Like [`Stream::next`], without decoding the message.
     pub async fn next_encoded(&mut self) -> Result<Option<Bytes>, Error> {
         Ok(self.0.next().await?)
     }
 
-    /// Receives the next message, or `None` at the end. Nothing is lost if the future is dropped.
-    ///
-    /// # Errors
-    /// [`Error`], with the status of the call.
+    /// Receives the next message, or `None` at the end of the stream. Cancel safe.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Error> {
         let Some(message) = self.0.next().await? else { return Ok(None) };
         M::decode(message).map(Some).map_err(|error| Error::NotGrpc(error.to_string()))
@@ -272,13 +228,10 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
 /// Opens a socket, without a timeout.
-///
-/// # Errors
-/// [`Error::Connect`], and [`Error::Endpoint`].
 pub async fn dial(target: &Target) -> Result<Box<dyn Socket>, Error> {
     let address = address(&target.endpoint)?;
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    // Names that were found in DNS end with a dot.
+    // Names from DNS records end with a dot.
     let host = host.trim_end_matches('.');
     let socket = TcpStream::connect(format!("{host}:{port}")).await?;
     socket.set_nodelay(true)?;
@@ -289,25 +242,25 @@ pub async fn dial(target: &Target) -> Result<Box<dyn Socket>, Error> {
     Ok(Box::new(TlsConnector::from(Arc::new(config.clone())).connect(host, socket).await?))
 }
 
-/// The error of a connection that takes too long.
+/// Converts a timeout into a connection error.
 pub fn late<E>(_: E) -> Error {
     Error::Connect(io::ErrorKind::TimedOut.into())
 }
 
-/// Completes when the server does not answer a ping in time.
+/// Sends keepalive pings, and completes when one times out.
 async fn silence(client: WeakClient, every: Duration, patience: Duration) {
-    let mut asked = None;
+    let mut pinged_at = None;
     loop {
-        sleep(if asked.is_some() { patience } else { every.max(PING_INTERVAL_MIN) }).await;
-        // Otherwise the connection ends by itself.
+        sleep(if pinged_at.is_some() { patience } else { every.max(PING_INTERVAL_MIN) }).await;
+        // All handles are gone, so the connection is closing anyway.
         let Some(client) = client.upgrade() else { return std::future::pending().await };
         let heard = client.heard();
-        if asked.take() == Some(heard) {
+        if pinged_at.take() == Some(heard) {
             return client.close(SILENT);
         }
         if client.open_calls() > 0 {
             client.ping();
-            asked = Some(heard);
+            pinged_at = Some(heard);
         }
     }
 }
@@ -315,12 +268,12 @@ async fn silence(client: WeakClient, every: Duration, patience: Duration) {
 fn address(endpoint: &str) -> Result<&str, Error> {
     let no = |why: &str| Err(Error::Endpoint(format!("{endpoint:?}: {why}")));
     if endpoint.starts_with("unix") {
-        return no("only TCP is spoken here");
+        return no("only TCP is supported");
     }
     let address = endpoint.trim_start_matches("http://").trim_start_matches("https://");
     let address = address.trim_end_matches('/');
     if address.is_empty() || !address.contains(':') {
-        return no("it is host:port");
+        return no("expected host:port");
     }
     Ok(address)
 }

@@ -1,12 +1,12 @@
-//! The members of a new cluster find each other by keys in another cluster, the discovery service. The keys are those of
-//! etcd, so members of etcd can use the same service:
+//! Cluster bootstrap through a discovery service: another cluster in which the new members
+//! register. The key layout is etcd's, so etcd clusters can share the service:
 //!
 //! ```text
-//! /_etcd/registry/TOKEN/_config/size    the number of members, which the operator has written
-//! /_etcd/registry/TOKEN/members/ID      name and URLs of a member, as in --initial-cluster
+//! /_etcd/registry/TOKEN/_config/size    the cluster size, set by the operator
+//! /_etcd/registry/TOKEN/members/ID      a member's name and URLs, as in --initial-cluster
 //! ```
 //!
-//! The first members to register, by the revisions of their keys, are the cluster.
+//! The first members to register, by create revision, form the cluster.
 
 use std::io;
 use std::time::Duration;
@@ -22,42 +22,39 @@ use super::{Call as _, Client, Error as CallError, Settings};
 
 const PREFIX: &str = "/_etcd/registry";
 
-/// After this many failures in a row, the pause between two attempts does not grow any more.
-const GROWING_PAUSES: u32 = 8;
+/// The backoff stops growing after this many consecutive failures.
+const BACKOFF_DOUBLINGS_MAX: u32 = 8;
 
-/// Why a member cannot join the cluster. The texts are those of etcd.
+/// Why a member cannot join the cluster. The texts match etcd's.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operator has not written the number of members.
+    /// The operator has not set the cluster size.
     #[error("discovery: size key not found")]
     NoSize,
-    /// That key has no number.
+    /// The size key is not a positive number.
     #[error("discovery: size key is bad")]
     BadSize,
-    /// Enough other members have registered.
+    /// Enough other members have already registered.
     #[error("discovery: cluster is full")]
     Full,
-    /// The operating system refuses an executor.
+    /// The tokio runtime could not be created.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// A member that has registered.
+/// A registered member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Member {
     key: String,
-    /// Its name and its URLs.
+    /// Its name and URLs.
     urls: String,
-    /// The revision at which it has registered.
+    /// The revision at which it registered.
     created: i64,
 }
 
-/// Registers a member, `own` with the ID `id`, in the cluster that `token` names. Waits until all members have
-/// registered. Returns them in the form of `--initial-cluster`, as `own` is. Blocks the thread. If the service cannot be
-/// reached, this tries again for ever, as in etcd.
-///
-/// # Errors
-/// [`Error`]
+/// Registers the member `own`, with ID `id`, in the cluster named by `token`, and blocks until all
+/// members have registered. Both `own` and the result use the `--initial-cluster` format. Like
+/// etcd, retries forever if the service is unreachable.
 pub fn join(settings: Settings, token: &str, id: u64, own: &str) -> Result<String, Error> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build_local(LocalOptions::default())?;
@@ -74,23 +71,24 @@ pub fn join(settings: Settings, token: &str, id: u64, own: &str) -> Result<Strin
 
 struct Discovery {
     client: Client,
-    /// The prefix of all keys of this cluster.
+    /// The key prefix for this cluster.
     prefix: String,
-    /// The key of this member.
+    /// This member's key.
     key: String,
-    /// Number of failed attempts in a row.
+    /// Consecutive failed attempts.
     failures: u32,
 }
 
 impl Discovery {
-    /// Checks that there is a place for this member. Returns the number of members.
+    /// Checks that the cluster has room for this member. Returns the cluster size.
     async fn check(&mut self) -> Result<usize, Error> {
         loop {
             match self.find().await {
                 Ok((size, members)) => {
                     let size = size?;
-                    let is_early = members.iter().take(size).any(|member| member.key == self.key);
-                    return if is_early || members.len() < size {
+                    let is_admitted =
+                        members.iter().take(size).any(|member| member.key == self.key);
+                    return if is_admitted || members.len() < size {
                         Ok(size)
                     } else {
                         Err(Error::Full)
@@ -148,13 +146,14 @@ impl Discovery {
         while members.len() < size {
             let answer = watch.next::<pb::WatchResponse>().await?;
             let answer = answer.filter(|answer| !answer.canceled);
-            let answer = answer.ok_or_else(|| CallError::NotGrpc("the watch has ended".into()))?;
+            let answer =
+                answer.ok_or_else(|| CallError::NotGrpc("the watch was cancelled".into()))?;
             add(&mut members, answer.events.into_iter().filter_map(|event| event.kv));
         }
         Ok(members)
     }
 
-    /// The members that have registered, and the revision of this list.
+    /// Returns the registered members and the revision they were read at.
     async fn members(&mut self) -> Result<(Vec<Member>, i64), CallError> {
         let (key, range_end) = self.range();
         let request = pb::RangeRequest { key, range_end, ..Default::default() };
@@ -165,17 +164,17 @@ impl Discovery {
         Ok((members, answer.header.unwrap_or_default().revision))
     }
 
-    /// The keys of all members.
+    /// The key range of all members.
     fn range(&self) -> (Bytes, Bytes) {
         let key = |end: char| format!("{}/members{end}", self.prefix).into();
-        // The character after `/`.
+        // `0` is the character after `/`.
         (key('/'), key('0'))
     }
 
-    /// Waits before the next attempt: 2 s at first, then twice as long each time, as in etcd.
+    /// Backs off exponentially, starting at 2 s, as etcd does.
     async fn pause(&mut self, step: &str, error: &CallError) {
         self.failures += 1;
-        let pause = Duration::from_secs(1 << self.failures.min(GROWING_PAUSES));
+        let pause = Duration::from_secs(1 << self.failures.min(BACKOFF_DOUBLINGS_MAX));
         tracing::warn!(reason = step, %error, backoff = ?pause, "retry connecting to discovery service");
         sleep(pause).await;
     }
@@ -187,7 +186,7 @@ fn size(found: &[KeyValue]) -> Result<usize, Error> {
     size.filter(|size| *size > 0).ok_or(Error::BadSize)
 }
 
-/// Adds the members that have written `found`, in the order of their registration.
+/// Adds the members in `found`, ordered by registration.
 fn add(members: &mut Vec<Member>, found: impl IntoIterator<Item = KeyValue>) {
     for found in found {
         let [key, urls] = [&found.key, &found.value]

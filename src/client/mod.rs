@@ -1,13 +1,12 @@
-//! Calls the members of a cluster: chooses an endpoint that answers, logs in, and repeats calls that change nothing.
-//! `coredctl` does all its work with it. A new member uses it to find the others, before its cores start; so this is not
-//! written for the executors of [`runtime`](crate::runtime).
+//! The cluster client: picks a reachable endpoint, authenticates, and retries read-only calls.
+//! `coredctl` is built on it. A new member also uses it to find its peers before its cores start,
+//! so it does not run on the [`runtime`](crate::runtime) executors.
 //!
-//! ```text
-//! calls       the methods of the API     connection    gRPC over one connection
-//! revisions   reads the changes of a whole cluster, revision by revision
-//! snapshot    downloads a backup
-//! discovery   finds the members of a new cluster with the help of another cluster
-//! ```
+//! - `calls`: the API's methods
+//! - `connection`: gRPC over a single connection
+//! - `revisions`: streams a cluster's changes, one revision at a time
+//! - `snapshot`: downloads a backup
+//! - `discovery`: bootstraps a new cluster through a discovery service
 
 mod calls;
 mod connection;
@@ -30,89 +29,80 @@ pub use connection::{Error, Stream, UNAVAILABLE};
 
 use crate::tls;
 
-/// Pause after all endpoints have failed.
+/// Delay before retrying a call, or after every endpoint has failed.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A user. There is no `Debug`, so that the password is never printed.
+/// User credentials. Deliberately not `Debug`, so the password is never printed.
 #[derive(Clone)]
 pub struct Login {
-    /// The user's name.
     pub name: String,
-    /// Its password.
     pub password: String,
 }
 
-/// How to reach the members.
+/// Connection settings.
 #[derive(Clone)]
 pub struct Settings {
     /// `host:port`, with or without `http://` or `https://`. At least one.
     pub endpoints: Vec<String>,
-    /// The files for endpoints that need TLS.
+    /// Certificates and keys for TLS endpoints.
     pub tls: Option<tls::Files>,
-    /// The name that the certificates of the endpoints must have, if it is not their host.
+    /// Overrides the host name that server certificates are verified against.
     pub server_name: Option<String>,
     /// Whether endpoints without a scheme (`http://` or `https://`) use TLS.
     pub tls_by_default: bool,
-    /// The user that logs in, if the cluster has authentication enabled.
+    /// The user to authenticate as, if the cluster has authentication enabled.
     pub login: Option<Login>,
-    /// An existing token, which is used instead of a login.
+    /// An existing token to use instead of authenticating.
     pub token: Option<String>,
-    /// Time to open a connection.
     pub dial_timeout: Duration,
-    /// Time for a short call.
+    /// Timeout for short-running calls.
     pub command_timeout: Duration,
-    /// Time between pings, and time to answer one.
+    /// Ping interval and ping timeout.
     pub keepalive: (Duration, Duration),
-    /// Largest request, in bytes.
     pub send_bytes_max: usize,
-    /// Largest message that is accepted, in bytes.
     pub receive_bytes_max: usize,
 }
 
-/// Calls members, over one connection at a time.
+/// A cluster client that uses one connection at a time.
 pub struct Client {
     settings: Settings,
-    /// The connection, and the token of the login.
+    /// The current connection and its auth token.
     open: RefCell<Option<(Connection, Option<String>)>>,
-    /// The endpoint that the next connection uses.
+    /// Index of the endpoint to connect to next.
     next: RefCell<usize>,
-    /// Held by the call that connects. The others wait for it.
+    /// Held while connecting, so that concurrent calls share one attempt.
     connecting: Mutex<()>,
 }
 
 impl Client {
-    /// Connects with the first call.
+    /// Creates a client, which connects lazily on the first call.
     #[must_use]
     pub fn new(settings: Settings) -> Client {
         let (open, next, connecting) = (RefCell::default(), RefCell::new(0), Mutex::default());
         Client { settings, open, next, connecting }
     }
 
-    /// A client that calls only this endpoint.
+    /// Returns a client restricted to `endpoint`.
     #[must_use]
     pub fn only(&self, endpoint: &str) -> Client {
         Client::new(Settings { endpoints: vec![endpoint.to_owned()], ..self.settings.clone() })
     }
 
-    /// How this client reaches the members.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Sends a request and waits for the answer, at most for `command_timeout`.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Makes a unary call, waiting at most `command_timeout`.
     pub async fn call<C: Call>(&self, request: &C) -> Result<C::Answer, Error> {
-        let until = Instant::now() + self.settings.command_timeout;
+        let deadline = Instant::now() + self.settings.command_timeout;
         loop {
-            let mut stream = self.start(C::PATH, None, until).await?;
+            let mut stream = self.start(C::PATH, None, deadline).await?;
             let answered = unary(&mut stream, request, self.settings.send_bytes_max);
-            match timeout_at(until, answered).await {
+            match timeout_at(deadline, answered).await {
                 Err(_) => return Err(Error::Deadline { last: None }),
                 Ok(Err(error)) if self.can_repeat(&error, C::IS_READ) => {
-                    if Instant::now() + PAUSE >= until {
+                    if Instant::now() + PAUSE >= deadline {
                         return Err(error);
                     }
                     sleep(PAUSE).await;
@@ -122,10 +112,7 @@ impl Client {
         }
     }
 
-    /// Sends a request and waits for the answer without a timeout. Only connecting has a timeout.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Makes a unary call with no deadline. Only connecting can time out.
     pub async fn call_patiently<C: Call>(&self, request: &C) -> Result<C::Answer, Error> {
         loop {
             let mut stream = self.open(C::PATH).await?;
@@ -136,33 +123,30 @@ impl Client {
         }
     }
 
-    /// Starts a streaming call.
-    ///
-    /// # Errors
-    /// No endpoint can be reached within `command_timeout`, or the login is refused.
+    /// Starts a streaming call. Fails if no endpoint is reachable within `command_timeout`, or if
+    /// authentication fails.
     pub async fn open(&self, path: &str) -> Result<Stream, Error> {
-        let until = Instant::now() + self.settings.command_timeout;
-        self.start(path, None, until).await
+        let deadline = Instant::now() + self.settings.command_timeout;
+        self.start(path, None, deadline).await
     }
 
-    /// Starts a call with these metadata instead of the token of the login.
-    ///
-    /// # Errors
-    /// As [`Client::open`].
+    /// Like [`Client::open`], but sends `metadata` instead of the auth token.
     pub async fn open_with(&self, path: &str, metadata: &[(&str, &str)]) -> Result<Stream, Error> {
-        let until = Instant::now() + self.settings.command_timeout;
-        self.start(path, Some(metadata), until).await
+        let deadline = Instant::now() + self.settings.command_timeout;
+        self.start(path, Some(metadata), deadline).await
     }
 
-    /// Whether a call should be tried again after this error. If so, the next one uses another connection.
+    /// Returns whether a call should be retried after `error`. If so, drops the connection so that
+    /// the retry uses a new one.
     pub fn can_repeat(&self, error: &Error, is_read: bool) -> bool {
         let (is_transient, is_token) = match error {
             error if error.is_transient() => (is_read, false),
-            // Tokens expire, and the cluster may have enabled authentication since. The call was not executed.
+            // The token may have expired, or authentication may just have been enabled. Either way
+            // the call was not executed.
             Error::Status { message, .. } if self.settings.login.is_some() => {
-                let needs_login = ["invalid auth token", "user name is empty"];
+                let auth_errors = ["invalid auth token", "user name is empty"];
                 let message = message.strip_prefix("etcdserver: ");
-                (false, message.is_some_and(|message| needs_login.contains(&message)))
+                (false, message.is_some_and(|message| auth_errors.contains(&message)))
             }
             _ => (false, false),
         };
@@ -175,8 +159,8 @@ impl Client {
         is_transient || is_token
     }
 
-    /// Uses another endpoint from now on, if this call has failed at an endpoint that cannot answer now, and that is still
-    /// the one in use. For calls that run at the same time.
+    /// Moves on to the next endpoint if `stream` failed with a transient error and its connection
+    /// is still current. Concurrent calls that fail together therefore switch only once.
     pub fn note_failure(&self, stream: &Stream, error: &Error) {
         let mut open = self.open.borrow_mut();
         if error.is_transient() && open.as_ref().is_some_and(|(it, _)| it.has(stream)) {
@@ -185,12 +169,12 @@ impl Client {
         }
     }
 
-    /// Starts a call on the open connection, or on a new one to the first endpoint that answers.
+    /// Starts a call on the current connection, or connects to the first reachable endpoint.
     async fn start(
         &self,
         path: &str,
         metadata: Option<&[(&str, &str)]>,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Stream, Error> {
         let (mut failed, mut last) = (0, None);
         loop {
@@ -205,7 +189,7 @@ impl Client {
                     started => return started,
                 }
             }
-            let Ok(_connecting) = timeout_at(until, self.connecting.lock()).await else {
+            let Ok(_connecting) = timeout_at(deadline, self.connecting.lock()).await else {
                 return Err(Error::Deadline { last });
             };
             if self.open.borrow().is_some() {
@@ -213,7 +197,7 @@ impl Client {
             }
             let endpoints = &self.settings.endpoints;
             let endpoint = &endpoints[*self.next.borrow() % endpoints.len()];
-            match timeout_at(until, self.connect(endpoint)).await {
+            match timeout_at(deadline, self.connect(endpoint)).await {
                 Err(_) => return Err(Error::Deadline { last }),
                 Ok(Ok(connected)) => drop(self.open.replace(Some(connected))),
                 Ok(Err(error @ (Error::Connect(_) | Error::Broken(_) | Error::Silent))) => {
@@ -221,8 +205,8 @@ impl Client {
                     *self.next.borrow_mut() += 1;
                     failed += 1;
                     if failed % endpoints.len() == 0 {
-                        // The members may be about to start.
-                        if timeout_at(until, sleep(PAUSE)).await.is_err() {
+                        // The members may still be starting.
+                        if timeout_at(deadline, sleep(PAUSE)).await.is_err() {
                             return Err(Error::Deadline { last });
                         }
                     }
@@ -240,9 +224,10 @@ impl Client {
         };
         let tls = match &settings.tls {
             None if is_secure => {
-                return Err(Error::Endpoint(format!("{endpoint:?}: it needs --cacert")));
+                return Err(Error::Endpoint(format!("{endpoint:?}: TLS requires --cacert")));
             }
-            // It is tried again like a failed connection, because a certificate and its key do not change at the same moment.
+            // Retried like a connection failure, because a certificate and its key are not rotated
+            // atomically.
             Some(files) if is_secure => Some(files.read().map_err(io::Error::other)?),
             _ => None,
         };
@@ -257,10 +242,7 @@ impl Client {
         })
     }
 
-    /// Gets a page of the first endpoint over HTTP/1. Returns headers and body.
-    ///
-    /// # Errors
-    /// The endpoint cannot be reached.
+    /// Fetches `path` from the first endpoint over HTTP/1. Returns the headers and body.
     pub async fn page(&self, path: &str) -> Result<String, Error> {
         self.page_as("GET", path, None).await
     }
@@ -287,18 +269,12 @@ impl Client {
         timeout(self.settings.command_timeout, get).await.map_err(connection::late)?
     }
 
-    /// Gets a page in JSON of the first endpoint as the user of this client.
-    ///
-    /// # Errors
-    /// The endpoint cannot be reached, has no such page, or refuses the user.
+    /// Fetches a JSON document from the first endpoint, authenticated as this client's user.
     pub async fn json(&self, path: &str) -> Result<serde_json::Value, Error> {
         self.json_by("GET", path).await
     }
 
-    /// As [`Client::json`], by this HTTP method.
-    ///
-    /// # Errors
-    /// As there.
+    /// Like [`Client::json`], with the given HTTP method.
     pub async fn json_by(&self, verb: &str, path: &str) -> Result<serde_json::Value, Error> {
         let token = match &self.settings.login {
             Some(_) => self.connect(&self.settings.endpoints[0]).await?.1,
@@ -331,7 +307,7 @@ impl Client {
         let request = AuthenticateRequest { name, password };
         match unary(&mut stream, &request, settings.send_bytes_max).await {
             Ok(AuthenticateResponse { token, .. }) => Ok((connection, Some(token))),
-            // Authentication is disabled, so no login is needed.
+            // No token is needed.
             Err(Error::Status { message, .. })
                 if message == "etcdserver: authentication is not enabled" =>
             {
@@ -343,7 +319,7 @@ impl Client {
     }
 }
 
-/// Sends the only request of a call and receives the only answer.
+/// Sends a call's single request and receives its single response.
 async fn unary<C: Call>(
     stream: &mut Stream,
     request: &C,
@@ -355,9 +331,9 @@ async fn unary<C: Call>(
         return Err(Error::Status { code: 8, message });
     }
     stream.send(request, true);
-    let none = || Error::NotGrpc("it has no message".into());
+    let none = || Error::NotGrpc("missing message".into());
     let answer = stream.next::<C::Answer>().await?.ok_or_else(none)?;
-    // The status comes after the message.
+    // The status follows the message.
     while stream.next::<C::Answer>().await?.is_some() {}
     Ok(answer)
 }

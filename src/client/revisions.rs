@@ -1,19 +1,20 @@
-//! Reads the changes of a whole cluster, of cored or of etcd: one complete revision after another, in order and without
-//! gaps. It does not know what the caller does with them.
+//! Streams every change of a cored or etcd cluster, one complete revision at a time, in order and
+//! without gaps.
 //!
-//! The API promises what is needed. Each revision has at least one event, so a missing revision is a missing number. A
-//! response of a watch has complete revisions, unless `fragment` is set: then the next response continues it.
+//! This relies on two API guarantees. Every revision has at least one event, so a lost revision
+//! shows up as a skipped number. A watch response contains only complete revisions unless
+//! `fragment` is set, in which case the next response continues it.
 //!
-//! A source can be restored from an older backup while the connection is broken. Then its revisions have the same
-//! numbers, but other changes. So a watch always begins with the last revision that is known already, and its events are
-//! compared:
+//! The source may be restored from an older backup while we are disconnected, and then reuse
+//! revision numbers for different changes. To detect this, a watch always starts at the last known
+//! revision and compares its events:
 //!
 //! ```text
-//! the caller has 7 ─▶ the newest revision of the source is at least 7 ─▶ watch from 7 ─▶ 7 is the same ─▶ 8, 9, …
+//! the caller has 7 ─▶ the source is at 7 or later ─▶ watch from 7 ─▶ 7 matches ─▶ 8, 9, …
 //! ```
 //!
-//! There is a second reason. A compaction of revision 8 removes some events of 8, but not all. A watch from 8 would begin
-//! with those that are left, while a watch from 7 is refused.
+//! This also protects against compaction. Compacting at revision 8 removes only some of its events.
+//! A watch from 8 would silently start with the remaining ones, whereas a watch from 7 is rejected.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -31,95 +32,72 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Call as _, Client, Error as CallError, Stream};
 
-/// Pause before a broken watch is opened again.
+/// Delay before reopening a broken watch.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Time to wait for the end of a watch of revision 1.
+/// How long to wait for a watch from revision 1 to be cancelled.
 const COMPACTED_WAIT: Duration = Duration::from_secs(1);
 
-/// The largest response that is accepted whole. Fragments are the exception, because etcd needs quadratic time to make them:
-/// minutes for a deletion of some 100,000 keys.
-const WHOLE_BYTES_MAX: usize = 512 << 20;
+/// The largest unfragmented response we accept. Fragments are only a fallback, because etcd takes
+/// quadratic time to build them: minutes for a deletion of about 100,000 keys.
+const UNFRAGMENTED_BYTES_MAX: usize = 512 << 20;
 
-/// The key and the end of the range of all keys. It is also a key that nobody has.
+/// As both key and range end, selects all keys. On its own, a key that is not expected to exist.
 pub const ALL: &[u8] = &[0];
 
-/// Why no next revision can be read.
+/// Why the next revision cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The source does not answer, or refuses the user. [`Revisions::next`] can be called again.
+    /// The source is unreachable or denied access. [`Revisions::next`] can be called again.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The source has removed the next revision from its history.
+    /// The source has compacted the next revision.
     #[error(
         "the source has compacted its history up to revision {compacted}; revision {next} is needed"
     )]
-    Compacted {
-        /// The revision that is missing.
-        next: i64,
-        /// The compacted revision of the source.
-        compacted: i64,
-    },
+    Compacted { next: i64, compacted: i64 },
     /// The source has lost revisions.
     #[error(
-        "the newest revision of the source is {newest}, but it had revision {last} before; was it restored?"
+        "the source's latest revision is {newest}, but it had revision {last} before; was it restored?"
     )]
-    WentBack {
-        /// The last revision that was read.
-        last: i64,
-        /// The newest revision of the source.
-        newest: i64,
-    },
-    /// The source has another revision with the same number.
-    #[error("revision {revision} of the source has other changes than before; was it restored?")]
-    Differs {
-        /// The revision.
-        revision: i64,
-    },
-    /// The source is another cluster than before.
+    WentBack { last: i64, newest: i64 },
+    /// The source has reused a revision number for different changes.
+    #[error(
+        "revision {revision} of the source differs from what was read before; was it restored?"
+    )]
+    Differs { revision: i64 },
+    /// The source's cluster ID has changed.
     #[error("the source is cluster {found:x}, expected {expected:x}")]
-    OtherCluster {
-        /// The ID of the cluster that was read until now.
-        expected: u64,
-        /// The ID of the cluster that answers.
-        found: u64,
-    },
-    /// A revision is missing. This is a bug of the source.
+    OtherCluster { expected: u64, found: u64 },
+    /// A revision was skipped, which is a bug in the source.
     #[error("the source sent revision {found}, expected {expected}")]
-    Gap {
-        /// The next revision.
-        expected: i64,
-        /// The revision that has arrived.
-        found: i64,
-    },
-    /// The source has ended the watch.
-    #[error("the source has ended the watch: {0}")]
+    Gap { expected: i64, found: i64 },
+    #[error("the source cancelled the watch: {0}")]
     Ended(String),
 }
 
-/// A revision that is known already, with checksums of its events.
+/// A revision that was already read, with checksums of its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
     revision: i64,
-    /// Empty if only the number is known. Then the events are not compared.
+    /// Empty if only the revision number is known, in which case events are not compared.
     events: Vec<u32>,
 }
 
 impl Known {
-    /// A revision of which only the number is known, such as that of a backup.
+    /// A revision known only by number, such as a backup's.
     #[must_use]
     pub fn number(revision: i64) -> Known {
         Known { revision, events: Vec::new() }
     }
 
-    /// A revision that was read before.
     #[must_use]
     pub fn new(changes: &Changes) -> Known {
         let events = changes.events.iter().map(checksum).collect();
         Known { revision: changes.revision, events }
     }
 
-    /// Whether `changes` can be what is left of this revision. A compaction may have removed some of its events.
+    /// Whether `changes` matches this revision, allowing for events removed by compaction.
     fn has(&self, changes: &Changes) -> bool {
         let mut known = self.events.iter();
         self.events.is_empty()
@@ -131,46 +109,43 @@ fn checksum(event: &Event) -> u32 {
     crc32c::crc32c(&event.encode_to_vec())
 }
 
-/// All changes of one revision.
+/// All changes in one revision.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Changes {
-    /// The revision.
     pub revision: i64,
-    /// The events in their order: the index of an event is its sub-revision. A deletion has only key and revision.
+    /// In order, so an event's index is its sub-revision. A deletion carries only its key and
+    /// revision.
     pub events: Vec<Event>,
 }
 
 /// What [`Revisions::next`] returns.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// The watch was opened, at first or again. The source had this newest revision then. So changes up to this one may
-    /// be older than their arrival.
+    /// The watch was opened or reopened. Changes up to `newest`, the source's latest revision at
+    /// that time, may be historical rather than live.
     Opened {
-        /// The newest revision.
         newest: i64,
     },
-    /// The next revision.
     Changes(Changes),
 }
 
-/// Reads the revisions of a source. It needs memory for the largest revision or response.
+/// Reads a source's revisions. Memory use is bounded by the largest revision or response.
 pub struct Revisions {
     client: Rc<Client>,
     cluster: Option<u64>,
-    /// The last revision that was returned.
+    /// The last revision returned.
     last: Known,
     stream: Option<Stream>,
-    /// Events that have arrived and were not returned.
+    /// Events received but not yet returned.
     arrived: VecDeque<Event>,
-    /// Whether the last of them completes its revision.
+    /// Whether the last event in `arrived` completes its revision.
     is_complete: bool,
-    /// Set while the watch asks for fragments: the last revision before the response that was too large.
+    /// Set while the watch uses fragments: the last revision before the oversized response.
     fragments_after: Option<i64>,
 }
 
 impl Revisions {
-    /// Reads the revisions after `last`. The source must still have this revision, or its compacted revision must be this
-    /// one.
+    /// Reads the revisions after `last`. The source must not have compacted beyond `last`.
     #[must_use]
     pub fn after(client: Rc<Client>, last: Known) -> Revisions {
         let arrived = VecDeque::new();
@@ -185,18 +160,15 @@ impl Revisions {
         }
     }
 
-    /// Refuses another cluster than the one with this ID. Without this, the first one that answers is accepted.
+    /// Requires the source to have this cluster ID. By default, the first ID seen is pinned.
     #[must_use]
     pub fn of_cluster(mut self, id: u64) -> Revisions {
         self.cluster = Some(id);
         self
     }
 
-    /// Waits for the next revision. If the connection breaks, the watch goes on at another endpoint. Nothing is lost if
-    /// the future is dropped.
-    ///
-    /// # Errors
-    /// [`Error`]. After [`Error::Call`], the next call tries again.
+    /// Waits for the next revision, resuming the watch on another endpoint if the connection
+    /// breaks. Cancel safe. After [`Error::Call`], calling it again retries.
     pub async fn next(&mut self) -> Result<Step, Error> {
         loop {
             while let Some(changes) = self.complete() {
@@ -254,10 +226,8 @@ impl Revisions {
         }
     }
 
-    /// As [`Revisions::next`]. Meanwhile calls `tick` at the given time, and again each time that this long has passed.
-    ///
-    /// # Errors
-    /// Those of `tick`.
+    /// Like [`Revisions::next`], but calls `tick` at `due` and then once per `every` while waiting.
+    /// The outer error is `tick`'s.
     pub async fn next_ticking<E>(
         &mut self,
         (due, every): (&mut Instant, Duration),
@@ -277,7 +247,7 @@ impl Revisions {
         }
     }
 
-    /// Removes the first revision from the events that have arrived, if all its events are there.
+    /// Pops the first buffered revision if all its events have arrived.
     fn complete(&mut self) -> Option<Changes> {
         let revision = revision(self.arrived.front()?);
         if !self.is_complete && revision == self.arrived.back().map_or(0, self::revision) {
@@ -299,7 +269,7 @@ impl Revisions {
         }
         let mut stream = watch(&self.client, ALL, last, self.fragments_after.is_some()).await?;
         if self.fragments_after.is_none() {
-            stream.accept(WHOLE_BYTES_MAX);
+            stream.accept(UNFRAGMENTED_BYTES_MAX);
         }
         self.stream = Some(stream);
         Ok(Step::Opened { newest })
@@ -320,7 +290,7 @@ async fn watch(
     Ok(stream)
 }
 
-/// Whether a watch has failed because the source or this client cannot handle a response of that size.
+/// Whether the watch failed because a response was too large for the source or for this client.
 fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
     match next {
         Err(CallError::TooLong { .. }) => true,
@@ -334,21 +304,17 @@ fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Returns the newest revision of a cluster, and its ID, by a linearizable read.
-///
-/// # Errors
-/// The cluster does not answer, or refuses the user.
+/// Returns a cluster's latest revision and ID, using a linearizable read.
 pub async fn newest(client: &Client) -> Result<ResponseHeader, CallError> {
     let request = RangeRequest { key: ALL.into(), count_only: true, ..<_>::default() };
     Ok(client.call(&request).await?.header.unwrap_or_default())
 }
 
-/// Returns the compacted revision of a cluster; 0 if there was no compaction, or if the cluster is very slow.
-///
-/// # Errors
-/// The cluster does not answer, or refuses the user.
+/// Returns a cluster's compacted revision, or 0 if it was never compacted or is very slow to
+/// respond.
 pub async fn compacted(client: &Client) -> Result<i64, CallError> {
-    // The server ends a watch from a compacted revision at once, and says which one it is.
+    // The server immediately cancels a watch from a compacted revision, and reports the compacted
+    // revision.
     let mut stream = watch(client, &[], 1, false).await?;
     let ended = async {
         while let Some(response) = stream.next::<WatchResponse>().await? {

@@ -1,4 +1,4 @@
-//! Downloads a backup from a member of cored or of etcd. Its last 32 bytes are the SHA-256 of all others.
+//! Downloads a backup from a cored or etcd member. Its last 32 bytes are the SHA-256 of the rest.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -9,37 +9,35 @@ use sha2::{Digest as _, Sha256};
 use super::{Call as _, Client};
 pub use crate::api::backup::Format;
 
-/// Bytes of the checksum at the end of a backup.
+/// Length of the trailing checksum.
 pub const SHA256_BYTES: usize = 32;
 
-/// The file is synced after each so many bytes. To sync all of it at the end would delay every durable write on that disk
-/// for a second, also those of a member.
+/// The file is synced at this interval. A single sync at the end would stall every durable write on
+/// that disk for a second, including a member's.
 const SYNC_BYTES: u64 = 1 << 20;
 
-/// Why there is no backup.
+/// Why a download failed.
 #[derive(Debug)]
 pub enum Error {
-    /// The member does not send all of it.
+    /// The transfer failed.
     Server(super::Error),
-    /// The file cannot be written.
+    /// The file could not be written.
     File(io::Error),
-    /// The checksum is missing or wrong; the text says which.
+    /// The checksum is missing or wrong.
     Damaged(String),
 }
 
-/// Whether a file of this length has a checksum at its end. Without one its length is a multiple of 512.
+/// Whether a file of this length ends with a checksum. Without one, the length is a multiple of
+/// 512.
 #[must_use]
 pub fn has_checksum(bytes: u64) -> bool {
     bytes % 512 == SHA256_BYTES as u64
 }
 
-/// Writes a backup with its checksum to `file`, and checks that. Returns the storage version of the server, which is empty
-/// if an older one does not send it.
+/// Writes a backup to `file` and verifies its checksum. Returns the server's storage version, which
+/// is empty for older servers. On error, `file` may hold a partial backup.
 ///
-/// `format` is a preference: etcd always sends its format, and cored 0.2 its native one.
-///
-/// # Errors
-/// [`Error`]. The file may have a part of the backup then.
+/// `format` is only a preference: etcd always sends its own format, and cored 0.2 its native one.
 pub async fn download(client: &Client, format: Format, mut file: &File) -> Result<String, Error> {
     let mut stream = client.open(SnapshotRequest::PATH).await.map_err(Error::Server)?;
     stream.send(&SnapshotRequest { cored_native: format == Format::Native }, true);
@@ -54,7 +52,7 @@ pub async fn download(client: &Client, format: Format, mut file: &File) -> Resul
             file.sync_data().map_err(Error::File)?;
             synced_bytes = bytes;
         }
-        // Only at the end is it known which bytes are the checksum.
+        // Hold back the last bytes, which may turn out to be the checksum.
         tail.extend_from_slice(&blob);
         let done = tail.len().saturating_sub(SHA256_BYTES);
         sum.update(&tail[..done]);
@@ -67,7 +65,7 @@ pub async fn download(client: &Client, format: Format, mut file: &File) -> Resul
         return Err(Error::Damaged(format!("sha256 checksum not found [bytes: {bytes}]")));
     }
     if sum.finalize()[..] != tail[..] {
-        let why = "what arrived does not have the sha256 checksum behind it";
+        let why = "the received data does not match its sha256 checksum";
         return Err(Error::Damaged(why.into()));
     }
     Ok(storage_version)

@@ -1,20 +1,19 @@
-//! Counts requests by the version of etcd's client. Clients can send any text as their version, so the number of
-//! versions is limited.
+//! Counts requests by etcd client version. Clients can send any string as their version, so the
+//! number of distinct versions is capped.
 
 use std::sync::OnceLock;
 
 use super::Number;
 
-/// Number of versions that have their own counters. All further ones count as unknown.
+/// Versions that get their own counters. Further ones count as unknown.
 const VERSIONS_MAX: usize = 15;
 
-/// Longest text that is accepted as a version.
 const VERSION_BYTES_MAX: usize = 16;
 
-/// The version of clients that do not send a valid one.
+/// The label for clients that send no valid version.
 const UNKNOWN: &str = "unknown";
 
-/// Counters of one core.
+/// One core's counters.
 #[derive(Debug, Default)]
 pub struct Clients {
     unknown: Counts,
@@ -28,7 +27,7 @@ struct Counts {
 }
 
 impl Clients {
-    /// Counts a request, or a stream that was opened.
+    /// Counts a unary request or a new stream.
     pub fn count(&self, version: Option<&str>, is_stream: bool) {
         let counts = version.and_then(|version| self.counts(version)).unwrap_or(&self.unknown);
         if is_stream { counts.stream.add(1) } else { counts.unary.add(1) }
@@ -50,7 +49,7 @@ impl Clients {
         None
     }
 
-    /// All counts that are not 0, as version, `unary` or `stream`, and count.
+    /// Yields (version, `unary` or `stream`, count) for every non-zero count.
     pub(super) fn each(&self) -> impl Iterator<Item = (&str, &'static str, u64)> {
         let known = self.known.iter().filter_map(|(name, counts)| Some((&**name.get()?, counts)));
         let all = known.chain([(UNKNOWN, &self.unknown)]);
@@ -71,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_told_apart_up_to_a_bound() {
+    fn distinct_versions_are_counted_up_to_a_limit() {
         let clients = Clients::default();
         for version in [None, Some("3.7"), Some("3.7"), Some("x\"y"), Some(""), Some("3.5.9")] {
             clients.count(version, false);

@@ -1,27 +1,27 @@
-//! Histograms with fixed bounds, written by one core. Metrics of etcd have etcd's bounds, because alerts and dashboards
-//! depend on them.
+//! Single-writer histograms with fixed buckets. Metrics shared with etcd use etcd's buckets,
+//! because alerts and dashboards depend on them.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Upper bounds in nanoseconds, in ascending order. Larger values are counted in an infinite bucket.
+/// Ascending upper bounds in nanoseconds. Larger values go into the `+Inf` bucket.
 pub type Buckets = [u64];
 
 const MS: u64 = 1_000_000;
 
-/// 1 ms, doubled 13 times: the bounds of etcd's disk metrics.
+/// 1 ms, doubled 13 times: etcd's disk buckets.
 pub const DISK: [u64; 14] = doubled(MS);
 
-/// 10 ms, doubled 14 times: the bounds of etcd's digests.
+/// 10 ms, doubled 14 times: etcd's hash buckets.
 pub const HASH: [u64; 15] = doubled(10 * MS);
 
-/// 100 µs, doubled 15 times: the bounds of etcd's round trip times.
+/// 100 µs, doubled 15 times: etcd's round-trip buckets.
 pub const ROUND_TRIP: [u64; 16] = doubled(MS / 10);
 
 /// 1 µs, doubled 23 times, up to 8.4 s: for durations that are mostly below a millisecond.
 pub const FINE: [u64; 24] = doubled(1000);
 
-/// The default bounds of Prometheus clients, for `grpc_server_handling_seconds`.
+/// The Prometheus default buckets, for `grpc_server_handling_seconds`.
 pub const GRPC: [u64; 11] = [
     5 * MS,
     10 * MS,
@@ -46,24 +46,23 @@ const fn doubled<const N: usize>(first: u64) -> [u64; N] {
     bounds
 }
 
-/// The number of durations in each bucket, and their sum.
+/// A histogram of durations.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static Buckets,
-    /// One count for each bound, and one for the infinite bucket. Not cumulative.
+    /// One non-cumulative count per bound, plus one for `+Inf`.
     counts: Box<[AtomicU64]>,
     sum_ns: AtomicU64,
 }
 
 impl Histogram {
-    /// An empty histogram.
     #[must_use]
     pub fn new(bounds: &'static Buckets) -> Histogram {
         let counts = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Histogram { bounds, counts, sum_ns: AtomicU64::new(0) }
     }
 
-    /// Counts one duration. Only one core may call it.
+    /// Records a duration. Only one core may call this.
     pub fn observe(&self, took: Duration) {
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         let at = self.bounds.partition_point(|bound| *bound < ns);
@@ -72,13 +71,12 @@ impl Histogram {
         self.sum_ns.store(self.sum_ns.load(Relaxed).wrapping_add(ns), Relaxed);
     }
 
-    /// Number of durations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().map(|count| count.load(Relaxed)).sum()
     }
 
-    /// Adds up several histograms with the same bounds. `None` if there are none.
+    /// Sums histograms that have the same bounds. `None` if there are none.
     pub(super) fn sum<'a>(parts: impl IntoIterator<Item = &'a Histogram>) -> Option<Summed> {
         let mut parts = parts.into_iter().peekable();
         let bounds = parts.peek()?.bounds;
@@ -99,7 +97,7 @@ impl Histogram {
     }
 }
 
-/// The sum of several histograms. `counts` is cumulative: its last element is the number of all durations.
+/// The sum of several histograms. `counts` is cumulative, so its last element is the total.
 #[derive(Debug, PartialEq)]
 pub(super) struct Summed {
     pub bounds: &'static Buckets,

@@ -1,10 +1,12 @@
-//! The keys and key ranges with the most reads and writes. Each core has its own summary, and [`report`] adds them up.
+//! Tracks the most frequently read and written keys and ranges. Each core keeps its own summary,
+//! and [`report`] merges them.
 //!
-//! A summary has a fixed number of entries. A key without an entry takes the place of the one with the lowest rank, and
-//! keeps its rank (the algorithm Space-Saving of Metwally, Agrawal and El Abbadi). So a key with a large share of
-//! all requests always has an entry. The rates that are shown count only what came since a key has its entry.
+//! A summary has a fixed number of entries and uses the Space-Saving algorithm (Metwally, Agrawal
+//! and El Abbadi): a new key replaces the lowest-ranked entry and inherits its rank. A key with a
+//! large share of the requests therefore always has an entry. Reported rates count only the
+//! requests since the key got its entry.
 //!
-//! All counts lose their weight with time, so they show about the last minute.
+//! Counts decay exponentially, so they reflect roughly the last minute.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -13,42 +15,38 @@ use std::time::Instant;
 
 use crate::keys::prefix_end;
 
-/// Entries for keys, and the same number for ranges.
+/// Capacity of the key summary and of the range summary.
 const ENTRIES: usize = 256;
 
-/// A longer key counts as the range of all keys with the same beginning.
+/// A longer key is truncated and counted as a prefix.
 const KEY_BYTES_MAX: usize = 256;
 
-/// The folders of a key that are counted, from the outermost on.
-const FOLDERS_MAX: usize = 8;
+/// Maximum number of `/`-terminated prefixes counted per key, shortest first.
+const PREFIXES_MAX: usize = 8;
 
-/// After this time a request has about a third (1 / e) of its weight.
-const FADE_S: f64 = 30.0;
+/// The decay time constant: after this long, a request has 1/e of its weight.
+const DECAY_S: f64 = 30.0;
 
-/// Keys and ranges that a report lists, of each kind.
+/// Maximum keys, and maximum ranges, in a report.
 const REPORTED: usize = 100;
 
-/// With fewer samples, a rate says nothing.
+/// Rates based on fewer samples are not reported.
 const SAMPLES_MIN: f64 = 4.0;
 
 /// The byte after `/`.
 const AFTER_SLASH: &[u8] = b"0";
 
-/// How a request uses keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// It reads them.
     Read,
-    /// It writes or deletes them.
+    /// Includes deletes.
     Write,
 }
 
-/// Reads and writes: as numbers in a summary, for each second in a report.
+/// Reads and writes: counts in a summary, per-second rates in a report.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
 pub struct Counts {
-    /// Reads.
     pub reads: f64,
-    /// Writes.
     pub writes: f64,
 }
 
@@ -65,24 +63,22 @@ impl Counts {
         self.writes *= factor;
     }
 
-    /// Reads and writes together.
     #[must_use]
     pub fn sum(self) -> f64 {
         self.reads + self.writes
     }
 }
 
-/// The keys that an entry stands for.
+/// The keys that an entry covers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Span<'a> {
     Key(&'a [u8]),
-    /// All keys that begin so.
     Prefix(&'a [u8]),
-    /// From the first key up to the second one.
+    /// Start and exclusive end.
     Range(&'a [u8], &'a [u8]),
 }
 
-/// The fields `key` and `range_end` of a request for a span.
+/// A span as a request's `key` and `range_end`.
 type Owned = (Box<[u8]>, Box<[u8]>);
 
 impl Span<'_> {
@@ -104,14 +100,14 @@ impl Span<'_> {
 #[derive(Debug)]
 struct Entry {
     span: Owned,
-    /// Decides which entry is replaced. An upper bound of all requests for these keys.
+    /// An upper bound on the requests for this span. The lowest-ranked entry is evicted first.
     rank: f64,
     counts: Counts,
 }
 
 #[derive(Debug, Default)]
 struct Summary {
-    /// The hash of each entry's span. They are apart from the entries, because a search compares all of them.
+    /// Each entry's span hash, stored separately because lookups scan them all.
     hashes: Vec<u64>,
     entries: Vec<Entry>,
 }
@@ -148,83 +144,83 @@ impl Summary {
     }
 }
 
-/// The summary of one core.
+/// One core's summary.
 #[derive(Debug, Default)]
 pub struct Hot {
     keys: Summary,
     ranges: Summary,
     all: Counts,
-    /// The time in which the counts were collected, in seconds. It fades like the counts, so that a quotient is a rate.
+    /// The observation time in seconds. It decays like the counts, so dividing by it gives a rate.
     seconds: f64,
     faded: Option<Instant>,
-    /// The weight of the newest request.
+    /// The weight of the latest request.
     weight: f64,
 }
 
 impl Hot {
-    /// Counts a request for a key, or with `range_end` for a range, as in etcd's API. It stands for `weight` requests.
-    /// It also counts for each folder, up to a `/`, that contains all of these keys.
+    /// Counts a sampled request that represents `weight` requests. `key` and `range_end` are as in
+    /// etcd's API. It also counts toward each `/`-terminated prefix that contains all its keys.
     pub fn count(&mut self, key: &[u8], range_end: &[u8], access: Access, weight: f64) {
         self.weight = weight;
         self.all.add(access, weight);
         let start = &key[..key.len().min(KEY_BYTES_MAX)];
-        // A slash at the beginning says nothing: all keys have it, or none.
+        // Skip a leading slash: either all keys have it or none.
         let slashes = start.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
-        let mut is_rest_of_folder = false;
-        for (at, _) in slashes.take(FOLDERS_MAX) {
-            // The folder ends where the byte after `/` would be in the place of its last `/`.
+        let mut is_rest_of_prefix = false;
+        for (at, _) in slashes.take(PREFIXES_MAX) {
+            // The prefix's range end is the prefix with its final `/` replaced by the next byte.
             let beyond = range_end.strip_prefix(&start[..at]);
             if !range_end.is_empty() && beyond.is_none_or(|beyond| beyond > AFTER_SLASH) {
                 break;
             }
-            is_rest_of_folder = beyond == Some(AFTER_SLASH);
+            is_rest_of_prefix = beyond == Some(AFTER_SLASH);
             self.ranges.add(Span::Prefix(&start[..=at]), access, weight);
         }
         match range_end {
             [] if key.len() > KEY_BYTES_MAX => self.ranges.add(Span::Prefix(start), access, weight),
             [] => self.keys.add(Span::Key(key), access, weight),
-            // Clients read a long folder in pages, which all end with it.
-            _ if is_rest_of_folder => {}
+            // Clients read a large prefix in pages that all share its range end.
+            _ if is_rest_of_prefix => {}
             end if end.len().max(key.len()) > KEY_BYTES_MAX => {}
             end if end == prefix_end(key) => self.ranges.add(Span::Prefix(key), access, weight),
             end => self.ranges.add(Span::Range(key, end), access, weight),
         }
     }
 
-    /// Reduces the weight of all earlier requests. To be called about once a second.
+    /// Decays all counts. Call about once a second.
     pub fn fade(&mut self, now: Instant) {
         let since = self.faded.replace(now).map_or(0.0, |faded| (now - faded).as_secs_f64());
-        let factor = (-since / FADE_S).exp();
-        self.seconds = self.seconds * factor + FADE_S * (1.0 - factor);
+        let factor = (-since / DECAY_S).exp();
+        self.seconds = self.seconds * factor + DECAY_S * (1.0 - factor);
         self.all.scale(factor);
         self.keys.fade(factor);
         self.ranges.fade(factor);
     }
 }
 
-/// A key or range with its rate. Without a `range_end` it is a key.
+/// A key or range and its request rate.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rate {
-    /// The key, or the first one.
+    /// The key, or the start of the range.
     pub key: Box<[u8]>,
-    /// As in a request for the range.
+    /// As in a range request; empty for a single key.
     pub range_end: Box<[u8]>,
-    /// For each second.
+    /// Per second.
     pub rate: Counts,
 }
 
-/// What all cores have counted, for each second.
+/// Per-second rates across all cores.
 #[derive(Debug, Default)]
 pub struct Report {
     /// All requests.
     pub all: Counts,
-    /// The keys with the most requests, in descending order.
+    /// The busiest keys, in descending order.
     pub keys: Vec<Rate>,
-    /// The same for ranges.
+    /// The busiest ranges, in descending order.
     pub ranges: Vec<Rate>,
 }
 
-/// Adds up the summaries of all cores. The lists have only keys and ranges that begin with `prefix`.
+/// Merges all cores' summaries, listing only keys and ranges that start with `prefix`.
 #[must_use]
 pub fn report<'a>(
     cores: impl Iterator<Item = &'a Mutex<Hot>>,
@@ -236,11 +232,11 @@ pub fn report<'a>(
     for core in cores {
         let mut hot = core.lock().unwrap_or_else(PoisonError::into_inner);
         hot.fade(now);
-        // In the first second after the start, one request is not a high rate.
+        // Use at least one second, so that a single request just after startup is not a high rate.
         let each = 1.0 / hot.seconds.max(1.0);
         all.reads += hot.all.reads * each;
         all.writes += hot.all.writes * each;
-        // If every request is counted, even a single one is exact.
+        // Without sampling, even a single request is exact.
         let least = if hot.weight > 1.0 { SAMPLES_MIN * hot.weight } else { 0.0 };
         for (summary, sums) in [(&hot.keys, &mut keys), (&hot.ranges, &mut ranges)] {
             let is_listed =
@@ -270,7 +266,7 @@ mod tests {
 
     use super::*;
 
-    /// Lines such as `a/* 3r 0w`, with a rate for each of the given seconds.
+    /// Formats rates as lines such as `a/* 3r 0w`, multiplied by `seconds`.
     fn lines(rates: &[Rate], seconds: f64) -> Vec<String> {
         let line = |it: &Rate| {
             let (key, end) = (it.key.escape_ascii(), it.range_end.escape_ascii());
@@ -287,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_for_its_keys_and_for_the_folders_around_them() {
+    fn a_request_counts_toward_its_keys_and_their_prefixes() {
         let hot = Mutex::new(Hot::default());
         let count = |key: &str, end: &str, access| {
             hot.lock().expect("not poisoned").count(key.as_bytes(), end.as_bytes(), access, 1.0);
@@ -295,7 +291,7 @@ mod tests {
         count("/a/b/1", "", Access::Write);
         count("/a/b/1", "", Access::Write);
         count("/a/b/2", "", Access::Read);
-        // All of /a/b/, its second page, a part of it, keys in two folders, and all keys.
+        // All of /a/b/, its second page, part of it, a range across two prefixes, and all keys.
         count("/a/b/", "/a/b0", Access::Read);
         count("/a/b/1\0", "/a/b0", Access::Read);
         count("/a/b/1", "/a/b/3", Access::Read);
@@ -337,13 +333,13 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_that_of_the_last_minute() {
-        let (hot, began) = (Mutex::new(Hot::default()), Instant::now());
+    fn rates_reflect_the_last_minute() {
+        let (hot, started) = (Mutex::new(Hot::default()), Instant::now());
         let rate = |at| report([&hot].into_iter(), b"", at).all.reads;
-        let mut now = began;
+        let mut now = started;
         hot.lock().expect("not poisoned").fade(now);
         for second in 0..600 {
-            now = began + Duration::from_secs(second + 1);
+            now = started + Duration::from_secs(second + 1);
             let mut hot = hot.lock().expect("not poisoned");
             (0..20).for_each(|_| hot.count(b"k", b"", Access::Read, 1.0));
             hot.fade(now);

@@ -1,7 +1,8 @@
-//! Counters and histograms. Each core writes only its own [`Core`]; the function [`page()`] adds them up. Metrics
-//! that etcd has, too, have etcd's names, labels and buckets. The names of all others begin with `cored_`.
+//! Counters and histograms. Each core writes only its own [`Core`], and [`page()`] sums them.
+//! Metrics shared with etcd use etcd's names, labels and buckets; all others are prefixed with
+//! `cored_`.
 //!
-//! [`hot`] and [`slow`] have what needs more than numbers: keys with many requests, and slow requests.
+//! [`hot`] and [`slow`] track the busiest keys and the slowest requests.
 
 mod clients;
 mod histogram;
@@ -29,10 +30,10 @@ pub use process::{Process, count_descriptors};
 pub use progress::Progress;
 pub use slow::Slow;
 
-/// A number that one core writes and any thread may read.
+/// A counter or gauge that one core writes and any thread may read.
 ///
-/// An addition is a load and a store, not an atomic operation. With a single writer that is correct, and as fast as a
-/// plain addition.
+/// Updates are a load and a store rather than an atomic read-modify-write. That is correct with a
+/// single writer, and as fast as a plain addition.
 #[derive(Debug, Default)]
 pub struct Number(AtomicU64);
 
@@ -42,7 +43,7 @@ impl Number {
         self.0.store(self.0.load(Relaxed) + n, Relaxed);
     }
 
-    /// Sets a gauge, or a counter that is kept elsewhere.
+    /// Sets a gauge, or mirrors a counter kept elsewhere.
     pub fn set(&self, n: u64) {
         self.0.store(n, Relaxed);
     }
@@ -60,42 +61,38 @@ impl Number {
         }
     }
 
-    /// The current value.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
 }
 
-/// The checks of `/livez` and `/readyz`, as (page, check), with etcd's names.
+/// The `/livez` and `/readyz` checks as (endpoint, check), with etcd's names.
 pub const CHECKS: [(&str, &str); 6] = [
     ("livez", "serializable_read"),
     ("readyz", "data_corruption"),
     ("readyz", "linearizable_read"),
     ("readyz", "non_learner"),
     ("readyz", "serializable_read"),
-    // Only here.
+    // cored only.
     ("readyz", "disk_write"),
 ];
 
-/// The results of a check.
+/// Result counts for a health check.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// Number of checks that succeeded.
     pub success: Number,
-    /// Number of checks that failed.
     pub error: Number,
 }
 
 /// Number of gRPC status codes.
 pub const CODES: usize = CODE_NAMES.len();
 
-/// The calls of one method.
+/// Call metrics for one method.
 #[derive(Debug)]
 pub struct Calls {
-    /// Calls that have begun.
     pub started: Number,
-    /// Calls that have ended, by status code.
+    /// Completed calls, by status code.
     pub handled: [Number; CODES],
     /// Messages from clients.
     pub received: Number,
@@ -103,7 +100,7 @@ pub struct Calls {
     pub sent: Number,
     /// Durations; only with `--metrics extensive`.
     pub took: Histogram,
-    /// Times from the arrival of a unary request to its answer, with buckets from a microsecond on.
+    /// Latency from a unary request's arrival to its response, in buckets starting at 1 µs.
     pub answered: Histogram,
 }
 
@@ -120,20 +117,20 @@ impl Default for Calls {
     }
 }
 
-/// Calls and other work of which the durations are measured.
+/// Duration histograms for calls and other work.
 #[derive(Debug)]
 pub struct Durations {
     /// Calls by method, in the order of [`METHODS`].
     pub calls: Box<[Calls]>,
-    /// Times until writes were committed and applied, of some writes.
+    /// Time until a write is committed and applied, for a sample of writes.
     pub commit: Histogram,
     /// Durations of `Maintenance.Hash`.
     pub hash: Histogram,
     /// Durations of `Maintenance.HashKV`.
     pub hash_kv: Histogram,
-    /// Durations of durable writes of the log, with etcd's buckets.
+    /// WAL sync durations, in etcd's buckets.
     pub wal_fsync: Histogram,
-    /// As `wal_fsync`, with buckets from a microsecond on.
+    /// Like `wal_fsync`, in buckets starting at 1 µs.
     pub wal_fsync_fine: Histogram,
 }
 
@@ -150,55 +147,44 @@ impl Default for Durations {
     }
 }
 
-/// The metrics of one core. Aligned to its own cache lines.
+/// One core's metrics, aligned to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Core {
-    /// How long calls, commits, digests and writes of the log take.
     pub durations: Durations,
-    /// Bytes received from clients.
     pub client_received_bytes: Number,
-    /// Bytes sent to clients.
     pub client_sent_bytes: Number,
-    /// Puts, without those inside of transactions.
+    /// Excludes puts inside transactions.
     pub puts: Number,
-    /// Range deletes.
     pub deletes: Number,
-    /// Range reads.
     pub ranges: Number,
-    /// Transactions.
     pub txns: Number,
-    /// Leases granted.
     pub leases_granted: Number,
     /// Leases revoked by clients.
     pub leases_revoked: Number,
-    /// Leases kept alive.
     pub leases_renewed: Number,
-    /// Leases that expired.
     pub leases_expired: Number,
-    /// Open watch streams.
     pub watch_streams: Number,
-    /// Watchers.
     pub watchers: Number,
-    /// Watchers that do not have all events yet.
+    /// Watchers that are still catching up.
     pub slow_watchers: Number,
     /// Events sent to watchers.
     pub events: Number,
-    /// Events that wait until their writes are committed.
+    /// Events waiting for their writes to commit.
     pub pending_events: Number,
-    /// Requests by the version of the client.
+    /// Requests by client version.
     pub clients: Clients,
     /// Results of `/health`.
     pub health: Checked,
     /// Results of the checks of `/livez` and `/readyz`, in the order of [`CHECKS`].
     pub checks: [Checked; CHECKS.len()],
-    /// Keys, without deleted ones.
+    /// Live keys.
     pub keys: Number,
-    /// The revision of the last compaction that is effective on this core; 0 before the first.
+    /// The revision of the last compaction applied on this core; 0 before the first.
     pub compacted: Number,
-    /// When that compaction took effect, in seconds since 1970; 0 if that was before the start.
+    /// When that compaction was applied, in Unix seconds; 0 if before startup.
     pub compacted_s: Number,
-    /// Versions that compaction has removed.
+    /// Versions removed by compaction.
     pub collected: Number,
     /// Bytes of all keys and values that were put.
     pub put_bytes: Number,
@@ -208,36 +194,34 @@ pub struct Core {
     pub db_bytes: Number,
     /// The part of `db_bytes` that is in use.
     pub db_in_use_bytes: Number,
-    /// The connections of this core with the other members.
+    /// This core's connections to the other members.
     pub peers: Mutex<Vec<Arc<Peer>>>,
-    /// On core 0, the alarms of all members.
+    /// Core 0 only: the alarms of all members.
     pub alarms: Mutex<Vec<AlarmMember>>,
-    /// On core 0, whether this member is a learner.
+    /// Core 0 only.
     pub is_learner: Number,
-    /// On core 0, whether the disk of this member is full.
+    /// Core 0 only.
     pub is_disk_full: Number,
     /// Entries committed in this core's lanes.
     pub raft_committed: Number,
     /// Entries applied in this core's lanes.
     pub raft_applied: Number,
-    /// How often the heartbeats of the leader were late.
+    /// Leader heartbeats that were sent late.
     pub late_heartbeats: Number,
-    /// How often the leader has not confirmed a revision.
+    /// Read index requests that the leader did not confirm.
     pub read_indexes_failed: Number,
-    /// How often the leader was asked again for a revision.
+    /// Read index requests that had to be resent.
     pub read_indexes_slow: Number,
-    /// Requests of clients without an answer.
+    /// Client requests awaiting a response.
     pub in_flight: Number,
-    /// Requests that failed because of the member: no leader, timeout or stop.
+    /// Requests that failed for lack of a leader, a timeout or shutdown.
     pub proposals_failed: Number,
-    /// Bytes written to the log.
     pub wal_bytes: Number,
-    /// Groups written to the log.
+    /// Write groups appended to the WAL.
     pub wal_groups: Number,
     /// How often a group had to wait for a new segment.
     pub wal_segment_waits: Number,
-    /// When the oldest write has begun that has not ended yet, in milliseconds since the start of the member; 0 if there is
-    /// none.
+    /// When the oldest unfinished WAL write started, in milliseconds since startup; 0 if none.
     pub wal_unfinished_since_ms: Number,
     /// Turns of the drive loop.
     pub turns: Number,
@@ -249,24 +233,21 @@ pub struct Core {
     pub turn_longest: Number,
     /// How often the watchdog had to wake this core.
     pub kicks: Number,
-    /// The keys with the most requests.
     pub hot: Mutex<Hot>,
-    /// The slowest requests.
     pub slow: Mutex<Slow>,
-    /// How far this core has come at which time.
     pub progress: Mutex<Progress>,
 }
 
 impl Core {
-    /// Notes whether this member, `own_id`, is a learner.
+    /// Records whether this member, `own_id`, is a learner.
     pub fn note_members(&self, own_id: u64, members: &[Member]) {
         let is_learner = members.iter().any(|member| member.id == own_id && member.is_learner);
         self.is_learner.set(is_learner.into());
     }
 }
 
-/// How long the oldest unfinished write to the logs has taken, in milliseconds; 0 if there is none. `now_ms` counts
-/// from the start of the member.
+/// Age of the oldest unfinished WAL write in milliseconds, or 0 if none. `now_ms` is relative to
+/// startup.
 #[must_use]
 pub fn unfinished_write_ms(cores: &[Arc<Core>], now_ms: u64) -> u64 {
     let since = cores.iter().map(|core| core.wal_unfinished_since_ms.get());

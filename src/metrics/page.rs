@@ -1,5 +1,5 @@
-//! Writes the page `/metrics`. Metrics are in alphabetical order, as in etcd. Metrics of etcd have no additional
-//! labels, because dashboards match exact sets of labels.
+//! Renders `/metrics`, in alphabetical order as etcd does. Metrics shared with etcd get no extra
+//! labels, because dashboards match exact label sets.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -12,34 +12,26 @@ use super::text::{Text, Type};
 use super::{CHECKS, CODES, Calls, Checked, Core, Number, unfinished_write_ms};
 use crate::config::Features;
 
-/// Values that are read when the page is written, not counted by the cores.
+/// Values read at scrape time rather than counted by the cores.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// The ID of this member.
     pub member_id: u64,
-    /// Milliseconds since the start of the member.
+    /// Milliseconds since startup.
     pub now_ms: u64,
-    /// The ID of the leader, if there is one.
     pub leader: Option<u64>,
-    /// How often the leader has changed.
     pub leader_changes: u64,
-    /// The current revision.
     pub revision: i64,
-    /// The auth revision.
     pub auth_revision: u64,
-    /// The feature gates.
     pub features: Features,
     /// `--quota-backend-bytes`.
     pub quota_bytes: i64,
     /// Whether to include the durations of calls (`--metrics extensive`).
     pub extensive: bool,
-    /// The I/O for sockets and for logs.
+    /// The I/O backends for sockets and for the WAL.
     pub io: (&'static str, &'static str),
-    /// Values of the operating system.
     pub process: Process,
 }
 
-/// Writes the page.
 #[must_use]
 pub fn page(cores: &[Arc<Core>], facts: &Facts) -> String {
     let mut page = Page { text: Text::default(), cores };
@@ -65,7 +57,7 @@ impl Page<'_> {
         self.counted("cored_core_slow_turns_total", "Turns longer than 1 ms.", |c| &c.slow_turns);
         self.gauge(
             "cored_core_turn_longest_seconds",
-            "The longest turn of any core since the start.",
+            "The longest turn of any core since startup.",
             longest as f64 / 1e9,
         );
         self.counted("cored_core_turns_total", "Turns of the cores.", |c| &c.turns);
@@ -74,11 +66,11 @@ impl Page<'_> {
             &core.is_disk_full
         });
         let (name, (sockets, logs)) = ("cored_io_info", facts.io);
-        self.text.family(name, Type::Gauge, "What does the I/O, as labels.");
+        self.text.family(name, Type::Gauge, "The I/O backends, as labels.");
         self.text.sample(name, &[("logs", logs), ("sockets", sockets)], 1.0);
         self.answered();
         let name = "cored_requests_in_flight";
-        self.summed_gauge(name, "Requests without an answer.", |core| &core.in_flight);
+        self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);
         let name = "cored_store_allocated_bytes";
         self.summed_gauge(name, "Memory and checkpoint of the store.", |c| &c.allocated_bytes);
         self.histogram(
@@ -94,15 +86,15 @@ impl Page<'_> {
         );
         self.gauge(
             "cored_wal_unfinished_write_seconds",
-            "How long the oldest unfinished write to the logs has taken until now.",
+            "Age of the oldest unfinished WAL write.",
             unfinished_write_ms(self.cores, facts.now_ms) as f64 / 1e3,
         );
     }
 
-    /// Methods without calls are left out, because each has many buckets.
+    /// Omits methods that were never called, because each has many buckets.
     fn answered(&mut self) {
         let name = "cored_request_duration_seconds";
-        let help = "Times from the arrival of unary requests to their answers, fine buckets.";
+        let help = "Latency of unary requests from arrival to response, fine buckets.";
         self.text.family(name, Type::Histogram, help);
         for (at, method) in METHODS.iter().enumerate() {
             let parts = self.cores.iter().map(|core| &core.durations.calls[at].answered);
@@ -127,7 +119,7 @@ impl Page<'_> {
         self.counted("etcd_debugging_lease_renewed_total", "Leases kept alive.", |c| {
             &c.leases_renewed
         });
-        // As in etcd, a lease that expires is revoked by the leader.
+        // As in etcd, expired leases also count as revoked.
         let of_core = |core: &Core| core.leases_revoked.get() + core.leases_expired.get();
         let revoked: u64 = self.cores.iter().map(|core| of_core(core)).sum();
         self.counter("etcd_debugging_lease_revoked_total", "Leases revoked.", revoked as f64);
@@ -147,15 +139,15 @@ impl Page<'_> {
         let compacted_s = self.cores.iter().map(|core| core.compacted_s.get()).max().unwrap_or(0);
         self.gauge(
             "etcd_debugging_mvcc_db_compaction_last",
-            "The time of the last compaction, 0 if there was none since the start.",
+            "The time of the last compaction, 0 if there was none since startup.",
             compacted_s as f64,
         );
         self.counted("etcd_debugging_mvcc_events_total", "Events sent.", |c| &c.events);
         self.summed_gauge("etcd_debugging_mvcc_keys_total", "Keys.", |c| &c.keys);
         let name = "etcd_debugging_mvcc_pending_events_total";
-        self.summed_gauge(name, "Events that wait to be sent.", |c| &c.pending_events);
+        self.summed_gauge(name, "Events waiting to be sent.", |c| &c.pending_events);
         let name = "etcd_debugging_mvcc_slow_watcher_total";
-        self.summed_gauge(name, "Watchers that lack events.", |c| &c.slow_watchers);
+        self.summed_gauge(name, "Watchers that are catching up.", |c| &c.slow_watchers);
         let name = "etcd_debugging_mvcc_total_put_size_in_bytes";
         self.summed_gauge(name, "Bytes of keys and values that were put.", |c| &c.put_bytes);
         self.summed_gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams.", |c| {
@@ -163,7 +155,7 @@ impl Page<'_> {
         });
         self.summed_gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", |c| &c.watchers);
         let name = "etcd_debugging_server_alarms";
-        self.text.family(name, Type::Gauge, "1 for each alarm that is raised, and its member.");
+        self.text.family(name, Type::Gauge, "1 for each active alarm, by member.");
         for core in self.cores {
             for alarm in &*core.alarms.lock().unwrap_or_else(PoisonError::into_inner) {
                 let (kind, member) =
@@ -172,7 +164,7 @@ impl Page<'_> {
             }
         }
         let name = "etcd_debugging_server_lease_expired_total";
-        self.counted(name, "Leases that ran out.", |c| &c.leases_expired);
+        self.counted(name, "Leases expired.", |c| &c.leases_expired);
         self.disk();
         self.network(facts.member_id);
         self.server(facts);
@@ -197,10 +189,10 @@ impl Page<'_> {
         let name = "etcd_mvcc_db_total_size_in_use_in_bytes";
         self.summed_gauge(name, "Bytes of the store in use.", |c| &c.db_in_use_bytes);
         self.counted("etcd_mvcc_delete_total", "Deletes seen.", |core| &core.deletes);
-        self.histogram("etcd_mvcc_hash_duration_seconds", "Digests of Hash.", |c| {
+        self.histogram("etcd_mvcc_hash_duration_seconds", "Latency of Hash.", |c| {
             &c.durations.hash
         });
-        self.histogram("etcd_mvcc_hash_rev_duration_seconds", "Digests of HashKV.", |c| {
+        self.histogram("etcd_mvcc_hash_rev_duration_seconds", "Latency of HashKV.", |c| {
             &c.durations.hash_kv
         });
         self.counted("etcd_mvcc_put_total", "Puts seen.", |core| &core.puts);
@@ -211,7 +203,7 @@ impl Page<'_> {
     fn server(&mut self, facts: &Facts) {
         let flag = |flag| f64::from(u8::from(flag));
         let name = "etcd_server_client_requests_total";
-        self.text.family(name, Type::Counter, "Requests by version of the client.");
+        self.text.family(name, Type::Counter, "Requests by client version.");
         let mut clients = BTreeMap::new();
         for (version, kind, count) in self.cores.iter().flat_map(|core| core.clients.each()) {
             *clients.entry((version, kind)).or_insert(0) += count;
@@ -235,12 +227,12 @@ impl Page<'_> {
         self.counted("etcd_server_health_success", "Successes of /health.", |c| &c.health.success);
         self.checks();
         let name = "etcd_server_heartbeat_send_failures_total";
-        self.counted(name, "Heartbeats of the leader that were late.", |c| &c.late_heartbeats);
+        self.counted(name, "Leader heartbeats that were sent late.", |c| &c.late_heartbeats);
         let name = "etcd_server_id";
-        self.text.family(name, Type::Gauge, "The member's number, as a label.");
+        self.text.family(name, Type::Gauge, "The member ID, as a label.");
         self.text.sample(name, &[("server_id", &format!("{:x}", facts.member_id))], 1.0);
         let leads = flag(facts.leader == Some(facts.member_id));
-        self.gauge("etcd_server_is_leader", "Whether this member leads.", leads);
+        self.gauge("etcd_server_is_leader", "Whether this member is the leader.", leads);
         let name = "etcd_server_is_learner";
         self.summed_gauge(name, "Whether this member is a learner.", |core| &core.is_learner);
         let changes = facts.leader_changes as f64;
@@ -253,29 +245,25 @@ impl Page<'_> {
             &c.proposals_failed
         });
         let name = "etcd_server_proposals_pending";
-        self.summed_gauge(name, "Requests that wait for an answer.", |c| &c.in_flight);
+        self.summed_gauge(name, "Requests awaiting a response.", |c| &c.in_flight);
         let quota = facts.quota_bytes as f64;
         self.gauge("etcd_server_quota_backend_bytes", "The quota of the store.", quota);
         let name = "etcd_server_read_indexes_failed_total";
-        self.counted(name, "Revisions that the leader did not confirm.", |c| {
-            &c.read_indexes_failed
-        });
+        self.counted(name, "Read index requests that failed.", |c| &c.read_indexes_failed);
         self.counted("etcd_server_slow_apply_total", "Turns longer than 100 ms.", |c| {
             &c.slow_applies
         });
         let name = "etcd_server_slow_read_indexes_total";
-        self.counted(name, "Revisions for which the leader was asked again.", |c| {
-            &c.read_indexes_slow
-        });
+        self.counted(name, "Read index requests that had to be resent.", |c| &c.read_indexes_slow);
         let name = "etcd_server_version";
         self.text.family(name, Type::Gauge, "The compatible version of etcd, as a label.");
         self.text.sample(name, &[("server_version", crate::config::ETCD_VERSION)], 1.0);
     }
 
-    /// As in etcd, results that never occurred are left out.
+    /// Like etcd, omits results that never occurred.
     fn checks(&mut self) {
         let name = "etcd_server_healthchecks_total";
-        self.text.family(name, Type::Counter, "Parts of /livez and /readyz, by result.");
+        self.text.family(name, Type::Counter, "Checks of /livez and /readyz, by result.");
         for (at, (kind, check)) in CHECKS.into_iter().enumerate() {
             type Result = (&'static str, fn(&Checked) -> &Number);
             let results: [Result; 2] =
@@ -297,7 +285,7 @@ impl Page<'_> {
         let mut codes: Vec<usize> = (0..CODES).collect();
         codes.sort_by_key(|code| CODE_NAMES[*code]);
         let name = "grpc_server_handled_total";
-        self.text.family(name, Type::Counter, "Calls that ended, with their code.");
+        self.text.family(name, Type::Counter, "Completed calls, by status code.");
         for code in codes {
             for &at in &order {
                 let sum = self.calls(at, |calls| &calls.handled[code]);
@@ -308,7 +296,7 @@ impl Page<'_> {
         }
         if extensive {
             let name = "grpc_server_handling_seconds";
-            self.text.family(name, Type::Histogram, "How long calls took.");
+            self.text.family(name, Type::Histogram, "Call durations.");
             for &at in &order {
                 let parts = self.cores.iter().map(|core| &core.durations.calls[at].took);
                 if let Some(summed) = Histogram::sum(parts) {
@@ -320,7 +308,7 @@ impl Page<'_> {
         let families: [Family; 3] = [
             ("grpc_server_msg_received_total", "Messages received.", |calls| &calls.received),
             ("grpc_server_msg_sent_total", "Messages sent.", |calls| &calls.sent),
-            ("grpc_server_started_total", "Calls that began.", |calls| &calls.started),
+            ("grpc_server_started_total", "Calls started.", |calls| &calls.started),
         ];
         for (name, help, number) in families {
             self.text.family(name, Type::Counter, help);
@@ -333,10 +321,10 @@ impl Page<'_> {
 
     fn system(&mut self, process: &Process) {
         let (open, max) = (process.open_fds as f64, process.max_fds as f64);
-        self.gauge("os_fd_limit", "How many descriptors may be open.", max);
+        self.gauge("os_fd_limit", "The file descriptor limit.", max);
         self.gauge("os_fd_used", "Open descriptors.", open);
         self.counter("process_cpu_seconds_total", "CPU time.", process.cpu_seconds);
-        self.gauge("process_max_fds", "How many descriptors may be open.", max);
+        self.gauge("process_max_fds", "The file descriptor limit.", max);
         let (received, sent) = (process.received_bytes, process.transmitted_bytes);
         let name = "process_network_receive_bytes_total";
         self.counter(name, "Bytes received over the network.", received as f64);
@@ -346,7 +334,7 @@ impl Page<'_> {
         let resident = process.resident_bytes as f64;
         self.gauge("process_resident_memory_bytes", "Memory in use.", resident);
         let started = process.start_time_seconds;
-        self.gauge("process_start_time_seconds", "Start, in seconds since 1970.", started);
+        self.gauge("process_start_time_seconds", "Start time, in Unix seconds.", started);
         let size = process.virtual_bytes as f64;
         self.gauge("process_virtual_memory_bytes", "Address space.", size);
     }

@@ -1,4 +1,4 @@
-//! What a core counts of its connections with another member.
+//! Per-core metrics for the connections to each peer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -8,31 +8,27 @@ use super::histogram::{self, Histogram};
 use super::page::Page;
 use super::text::Type;
 
-/// See the module's documentation.
+/// One core's metrics for one peer.
 #[derive(Debug)]
 pub struct Peer {
-    /// The ID of the other member.
     pub member: u64,
-    /// 1, or 0 if it was removed from the cluster.
+    /// 1, or 0 if the peer was removed from the cluster.
     pub is_known: Number,
-    /// Whether the core can send to it: 1 or 0.
+    /// 1 if the core can send to the peer, otherwise 0.
     pub is_connected: Number,
-    /// How often the connection on which the core sends has ended.
+    /// How often the outgoing connection was lost.
     pub disconnected: Number,
-    /// Bytes sent.
     pub sent_bytes: Number,
-    /// Messages that were not sent, because there was no connection or the member was slow.
+    /// Messages dropped because the peer was disconnected or slow.
     pub sent_failures: Number,
-    /// Bytes received.
     pub received_bytes: Number,
-    /// Connections that ended because of damaged or unknown messages.
+    /// Connections closed because of corrupt or unknown messages.
     pub received_failures: Number,
-    /// Time until the member has answered a ping.
+    /// Ping round-trip times.
     pub round_trip: Histogram,
 }
 
 impl Peer {
-    /// Nothing counted yet.
     #[must_use]
     pub fn new(member: u64) -> Peer {
         let is_known = Number::default();
@@ -51,8 +47,8 @@ impl Peer {
     }
 }
 
-/// The value of one number for each member. The sum over all cores, or only that of core 0, which speaks for the
-/// others if connections are counted.
+/// One metric's value per peer: the sum over all cores, or for connection counts just core 0's
+/// value.
 type Values = Vec<(String, u64)>;
 
 fn values(peers: &BTreeMap<u64, Vec<Arc<Peer>>>, all: bool, of: fn(&Peer) -> &Number) -> Values {
@@ -64,7 +60,7 @@ fn values(peers: &BTreeMap<u64, Vec<Arc<Peer>>>, all: bool, of: fn(&Peer) -> &Nu
 }
 
 impl Page<'_> {
-    /// The metrics `etcd_network_*`, with etcd's labels.
+    /// Writes the `etcd_network_*` metrics, with etcd's labels.
     pub(super) fn network(&mut self, own_id: u64) {
         let mut peers = BTreeMap::<u64, Vec<Arc<Peer>>>::new();
         for core in self.cores {
@@ -85,20 +81,20 @@ impl Page<'_> {
             &c.client_sent_bytes
         });
         let name = "etcd_network_disconnected_peers_total";
-        self.text.family(name, Type::Counter, "How often a connection with a member has ended.");
+        self.text.family(name, Type::Counter, "How often a connection to a member was lost.");
         self.pairs(name, &local, first(|peer| &peer.disconnected));
         let name = "etcd_network_known_peers";
-        self.text.family(name, Type::Gauge, "The members of the cluster, with this one.");
+        self.text.family(name, Type::Gauge, "The members of the cluster, including this one.");
         let mut known = first(|peer| &peer.is_known);
         known.push((local.clone(), 1));
         self.pairs(name, &local, known);
         let name = "etcd_network_peer_received_bytes_total";
         self.directed(name, "Bytes from a member.", "From", sum(|peer| &peer.received_bytes));
         let name = "etcd_network_peer_received_failures_total";
-        let help = "Messages of a member that could not be read.";
+        let help = "Messages from a member that could not be read.";
         self.directed(name, help, "From", sum(|peer| &peer.received_failures));
         let name = "etcd_network_peer_round_trip_time_seconds";
-        self.text.family(name, Type::Histogram, "Time until a member has answered.");
+        self.text.family(name, Type::Histogram, "Round-trip time to a member.");
         for (member, counts) in &peers {
             if let Some(summed) = Histogram::sum(counts.iter().map(|peer| &peer.round_trip)) {
                 self.text.histogram(name, &[("To", &format!("{member:x}"))], &summed);

@@ -1,40 +1,36 @@
-//! Values of the operating system about this process, read from `/proc`. These reads need no disk, so an executor may
-//! do them. Only [`count_descriptors`] may take long.
+//! Process metrics from `/proc`. These reads never touch the disk, so they are safe on an executor.
+//! Only [`count_descriptors`] can be slow.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
-/// What was read last. A value that cannot be read stays: if all descriptors are in use, none of the files can be opened.
+/// The last values read. They are reused when a read fails, as all do once file descriptors are
+/// exhausted.
 static LAST: Mutex<Option<Process>> = Mutex::new(None);
 
-/// The result of [`count_descriptors`], and whether a new one is wanted.
+/// The last result of [`count_descriptors`], and whether a recount is wanted.
 static COUNTED: AtomicU64 = AtomicU64::new(0);
 static IS_COUNT_WANTED: AtomicBool = AtomicBool::new(true);
 
-/// Values about this process. Those that could never be read are 0.
+/// Process metrics. Values that were never readable are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Process {
     /// User and system time.
     pub cpu_seconds: f64,
-    /// Memory in use.
     pub resident_bytes: u64,
-    /// Address space.
     pub virtual_bytes: u64,
-    /// Start of the process, in seconds since 1970.
+    /// In Unix seconds.
     pub start_time_seconds: f64,
-    /// Open descriptors.
     pub open_fds: u64,
-    /// The limit on open descriptors.
     pub max_fds: u64,
-    /// Bytes that all interfaces of this network namespace received.
+    /// Summed over all interfaces in this network namespace.
     pub received_bytes: u64,
-    /// Bytes that all interfaces of this network namespace sent.
+    /// Summed over all interfaces in this network namespace.
     pub transmitted_bytes: u64,
 }
 
 impl Process {
-    /// Reads all values.
     #[must_use]
     pub fn read() -> Process {
         let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +41,7 @@ impl Process {
         *process
     }
 
-    /// Reads the values that are in files. Those of a file that cannot be read stay.
+    /// Refreshes the file-based values, keeping the old ones if a file is unreadable.
     fn update(&mut self, read: impl Fn(&str) -> Option<String>) {
         if let Some(stat) = read("/proc/self/stat") {
             self.add_stat(&stat, ticks_per_second(), boot_seconds(&read));
@@ -55,7 +51,7 @@ impl Process {
         }
     }
 
-    /// Parses the fields after the process name, which may contain blanks and parentheses.
+    /// Parses the fields after the process name, which may contain spaces and parentheses.
     fn add_stat(&mut self, stat: &str, ticks_per_second: f64, boot_seconds: Option<f64>) {
         let fields: Vec<&str> =
             stat.rsplit_once(')').map_or(vec![], |(_, rest)| rest.split_whitespace().collect());
@@ -65,7 +61,7 @@ impl Process {
             self.start_time_seconds = boot_seconds + field(22) as f64 / ticks_per_second;
         }
         self.virtual_bytes = field(23);
-        // SAFETY: the call takes no memory.
+        // SAFETY: `sysconf` takes no pointers.
         let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         self.resident_bytes = field(24) * u64::try_from(page_bytes).unwrap_or(4096);
     }
@@ -82,7 +78,7 @@ impl Process {
 }
 
 fn ticks_per_second() -> f64 {
-    // SAFETY: the call takes no memory.
+    // SAFETY: `sysconf` takes no pointers.
     let ticks = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
     if ticks > 0 { ticks as f64 } else { 100.0 }
 }
@@ -91,8 +87,8 @@ fn boot_seconds(read: impl Fn(&str) -> Option<String>) -> Option<f64> {
     read("/proc/stat")?.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
-/// Since Linux 6.2 the size of the directory is the number of descriptors. Older kernels return 0. Then this is the
-/// number that was counted last, and another thread counts again.
+/// Since Linux 6.2, the directory's size is the descriptor count. Older kernels report 0; then this
+/// returns the last count and asks another thread to recount.
 fn open_fds() -> u64 {
     match fs::metadata("/proc/self/fd").map_or(0, |directory| directory.len()) {
         0 => {
@@ -103,15 +99,15 @@ fn open_fds() -> u64 {
     }
 }
 
-/// Counts the descriptors of this process, if [`Process::read`] needs that. Must be called regularly, and not by an
-/// executor: 20,000 descriptors take up to 150 ms.
+/// Counts this process's descriptors if [`Process::read`] requested it. Call it regularly, but not
+/// on an executor: 20,000 descriptors take up to 150 ms.
 pub fn count_descriptors() {
     if IS_COUNT_WANTED.swap(false, Relaxed) {
         COUNTED.store(counted(fs::read_dir("/proc/self/fd").map(Iterator::count)), Relaxed);
     }
 }
 
-/// One of the entries is the descriptor of the directory itself. If it cannot be opened, all descriptors are in use.
+/// Excludes the directory's own descriptor. If it cannot be opened, all descriptors are in use.
 fn counted(entries: io::Result<usize>) -> u64 {
     entries.map_or_else(|_| max_fds(), |entries| entries.saturating_sub(1) as u64)
 }
@@ -119,8 +115,8 @@ fn counted(entries: io::Result<usize>) -> u64 {
 fn max_fds() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the kernel writes into `limit`, which outlives the call.
-    let answered = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    if answered == 0 { limit.rlim_cur } else { 0 }
+    let result = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
+    if result == 0 { limit.rlim_cur } else { 0 }
 }
 
 #[cfg(test)]
@@ -128,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_counted_behind_a_name_with_blanks_and_parentheses() {
+    fn stat_is_parsed_despite_spaces_and_parentheses_in_the_name() {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194304 1 0 0 0 250 50 0 0 20 0 5 0 3000 8192 2 \
                     18446744073709551615";
         let mut process = Process::default();
@@ -150,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn values_stay_if_no_file_can_be_opened() {
+    fn values_are_kept_if_no_file_can_be_opened() {
         let mut process = Process::default();
         process.update(|path| fs::read_to_string(path).ok());
         let before = process;

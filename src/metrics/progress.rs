@@ -1,82 +1,81 @@
-//! How far a core has come at which time. With it, the time of a slow request can be divided afterwards: no request has
-//! to carry timestamps.
+//! A timeline of each core's progress. It lets a slow request's latency be broken down after the
+//! fact, so that requests need not carry timestamps.
 //!
 //! ```text
 //! at       taken  counter  logged  durable  watermark
 //! 10.0 ms     70       99       4        4         99
-//! 11.2 ms     75      103       5        4         99     request 73 was taken, and got revision 102
-//! 14.9 ms     75      103       5        5         99     its record is on the disk
+//! 11.2 ms     75      103       5        4         99     request 73 was dequeued and got revision 102
+//! 14.9 ms     75      103       5        5         99     its record is on disk
 //! 16.1 ms     75      103       5        5        103     a majority has it, and all earlier ones
 //! ```
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Marks of one core. With one each millisecond, they reach back for eight seconds, which is more than a request may
-/// wait for a leader.
-const MARKS: usize = 8192;
+/// Samples kept per core. At one per millisecond they cover eight seconds, longer than a request
+/// may wait for a leader.
+const SAMPLES_MAX: usize = 8192;
 
-/// Turns that are closer together share a mark.
-const APART: Duration = Duration::from_millis(1);
+/// Turns closer together than this share a sample.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The state of a core after a turn.
+/// A core's state at the end of a turn.
 #[derive(Clone, Copy, Debug)]
 pub struct Mark {
-    /// The end of the turn.
     pub at: Instant,
-    /// The number of the last request that the core has taken from its queue.
+    /// The sequence number of the last request dequeued.
     pub taken: u64,
-    /// The newest revision of any core.
+    /// The global revision counter.
     pub counter: i64,
-    /// Turns with records for the log.
+    /// Number of turns that produced log records.
     pub logged: u64,
-    /// Those of them whose records are durable.
+    /// How many of those are durable.
     pub durable: u64,
-    /// The revision up to which clients may see everything.
+    /// The highest revision visible to clients.
     pub watermark: i64,
 }
 
-/// The last marks of one core.
+/// One core's recent samples.
 #[derive(Debug, Default)]
 pub struct Progress {
     marks: VecDeque<Mark>,
-    /// When the last mark was begun.
+    /// When the last sample's interval started.
     began: Option<Instant>,
 }
 
 impl Progress {
-    /// Notes the state after a turn.
-    pub fn note(&mut self, mark: Mark) {
+    /// Records the state after a turn.
+    pub fn note(&mut self, sample: Mark) {
         if let (Some(began), Some(last)) = (self.began, self.marks.back_mut())
-            && mark.at - began < APART
+            && sample.at - began < SAMPLE_INTERVAL
         {
-            *last = mark;
+            *last = sample;
             return;
         }
-        if self.marks.len() == MARKS {
+        if self.marks.len() == SAMPLES_MAX {
             self.marks.pop_front();
         }
-        self.began = Some(mark.at);
-        self.marks.push_back(mark);
+        self.began = Some(sample.at);
+        self.marks.push_back(sample);
     }
 
-    /// Whether the marks reach back to this time.
+    /// Whether the samples go back as far as `at`.
     #[must_use]
     pub fn reaches(&self, at: Instant) -> bool {
-        self.marks.front().is_some_and(|mark| mark.at <= at)
+        self.marks.front().is_some_and(|sample| sample.at <= at)
     }
 
-    /// The first mark from `from` on for which `holds` is true.
+    /// The first sample at or after `from` that satisfies `holds`.
     pub fn first(&self, from: Instant, holds: impl Fn(&Mark) -> bool) -> Option<Mark> {
-        let start = self.marks.partition_point(|mark| mark.at < from);
-        self.marks.range(start..).find(|mark| holds(mark)).copied()
+        let start = self.marks.partition_point(|sample| sample.at < from);
+        self.marks.range(start..).find(|sample| holds(sample)).copied()
     }
 
-    /// The time from `from` on at which everything is durable that the core had logged at that time.
+    /// When everything the core had logged at `from` became durable.
     #[must_use]
     pub fn durable(&self, from: Instant) -> Option<Instant> {
         let logged = self.first(from, |_| true)?.logged;
-        self.first(from, |mark| mark.durable >= logged).map(|mark| mark.at)
+        self.first(from, |sample| sample.durable >= logged).map(|sample| sample.at)
     }
 }
 
@@ -85,13 +84,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_when_something_was_done() {
+    fn finds_when_each_stage_completed() {
         let began = Instant::now();
         let at = |us| began + Duration::from_micros(us);
         let mut progress = Progress::default();
         let rows = [
             (10_000, 70, 99, 4, 4, 99),
-            // Less than a millisecond apart: only the last one stays.
+            // Less than a millisecond apart, so only the second is kept.
             (11_100, 72, 101, 5, 4, 99),
             (11_200, 75, 103, 5, 4, 99),
             (14_900, 75, 103, 5, 5, 99),
@@ -101,17 +100,17 @@ mod tests {
             progress.note(Mark { at: at(us), taken, counter, logged, durable, watermark });
         }
         let when = |holds: fn(&Mark) -> bool| progress.first(at(10_500), holds).map(|it| it.at);
-        assert_eq!(when(|mark| mark.taken >= 73), Some(at(11_200)));
-        assert_eq!(when(|mark| mark.taken >= 70), Some(at(11_200)));
-        assert_eq!(when(|mark| mark.watermark >= 102), Some(at(16_100)));
-        assert_eq!(when(|mark| mark.watermark >= 104), None);
+        assert_eq!(when(|sample| sample.taken >= 73), Some(at(11_200)));
+        assert_eq!(when(|sample| sample.taken >= 70), Some(at(11_200)));
+        assert_eq!(when(|sample| sample.watermark >= 102), Some(at(16_100)));
+        assert_eq!(when(|sample| sample.watermark >= 104), None);
         assert_eq!(progress.durable(at(10_500)), Some(at(14_900)));
         assert_eq!(progress.durable(at(9000)), Some(at(10_000)));
         assert_eq!(progress.durable(at(20_000)), None);
     }
 
     #[test]
-    fn has_a_bound() {
+    fn the_timeline_is_bounded() {
         let began = Instant::now();
         let mut progress = Progress::default();
         for ms in 0..20_000 {
@@ -119,6 +118,6 @@ mod tests {
             let (taken, counter, logged, durable, watermark) = (ms, 0, 0, 0, 0);
             progress.note(Mark { at, taken, counter, logged, durable, watermark });
         }
-        assert_eq!(progress.marks.len(), MARKS);
+        assert_eq!(progress.marks.len(), SAMPLES_MAX);
     }
 }

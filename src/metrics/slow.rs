@@ -1,4 +1,5 @@
-//! The slowest requests of every ten seconds of the last hour. Each core has its own list, and [`report`] joins them.
+//! Keeps the slowest requests from each ten-second interval of the last hour. Each core has its own
+//! list, and [`report`] merges them.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -7,75 +8,68 @@ use std::time::Duration;
 
 use cored_proto::Method;
 
-/// The length of an interval: short enough to find out what was slow at a peak of the latency.
+/// Short enough to find out what was slow during a latency spike.
 pub const INTERVAL_MS: u64 = 10_000;
 
-/// Intervals that are kept: an hour.
+/// Intervals kept: one hour.
 const INTERVALS: usize = 360;
 
-/// Requests of each interval, on each core, and in a report of all cores.
-const EACH_INTERVAL: usize = 8;
+/// Requests kept per interval, both on each core and in the merged report.
+const REQUESTS_PER_INTERVAL: usize = 8;
 
-/// Faster requests are never in the list.
+/// Faster requests are never recorded.
 pub const LEAST: Duration = Duration::from_millis(1);
 
-/// Where the time of a request went.
+/// A breakdown of a request's latency.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Parts {
-    /// Until the request was processed: other requests came first, the server held writes back, or answers that were
-    /// being sent needed the memory.
+    /// Waiting to be processed: behind other requests, write backpressure, or memory held by
+    /// responses being sent.
     pub queue: Duration,
-    /// Until its record was on the disk of this member.
+    /// Until its record was on this member's disk.
     pub disk: Duration,
-    /// Until a majority had it. If another member leads, all of the time in which that member was asked to write.
+    /// Until a majority had the record. On a follower, the whole time spent on the forwarded write.
     pub replication: Duration,
-    /// Reading keys. In a cluster also the question whether this member is up to date.
+    /// Reading keys, including the read index check in a cluster.
     pub read: Duration,
-    /// Sending a long answer, which is read while the client receives it.
+    /// Streaming a large response, which is read as the client receives it.
     pub reply: Duration,
-    /// Everything that the server does not measure.
+    /// Time not attributed to any of the above.
     pub other: Duration,
 }
 
-/// A request that was among the slowest of its interval.
+/// One of the slowest requests in its interval.
 #[derive(Clone, Debug)]
 pub struct SlowRequest {
-    /// When it had arrived, in milliseconds since 1970.
+    /// The arrival time.
     pub since_1970_ms: u64,
-    /// How long it took.
     pub took: Duration,
-    /// Where this time went.
     pub parts: Parts,
-    /// The method.
     pub method: &'static Method,
-    /// The address of the client; `None` for a Unix socket.
+    /// `None` for a Unix socket.
     pub client: Option<SocketAddr>,
     /// The user, if authentication is enabled.
     pub user: Option<Arc<str>>,
-    /// The first key that it names, or the beginning of a long one.
+    /// The request's first key, truncated if it is long.
     pub key: Box<[u8]>,
-    /// The end of the range, as in the request.
     pub range_end: Box<[u8]>,
-    /// The number of keys in the answer, or that were deleted.
+    /// The number of keys returned or deleted.
     pub keys: Option<u64>,
-    /// The length of the request.
     pub request_bytes: u64,
-    /// The length of the answer.
     pub answer_bytes: u64,
-    /// Why it failed.
     pub error: Option<String>,
 }
 
-/// The list of one core.
+/// One core's slow request log.
 #[derive(Debug, Default)]
 pub struct Slow {
-    /// The intervals in ascending order, each with its requests, the slowest first.
+    /// Ascending intervals, each with its requests, slowest first.
     intervals: VecDeque<(u64, Vec<SlowRequest>)>,
 }
 
 impl Slow {
-    /// Adds a request of the current interval, if it is among the slowest. Returns how long the next one must take to
-    /// be added.
+    /// Records a request if it is among the current interval's slowest. Returns the duration that
+    /// the next one needs to qualify.
     pub fn add(&mut self, interval: u64, request: SlowRequest) -> Duration {
         if self.intervals.back().is_none_or(|(last, _)| *last != interval) {
             self.intervals.push_back((interval, Vec::new()));
@@ -86,18 +80,19 @@ impl Slow {
         let (_, slowest) = self.intervals.back_mut().expect("it was just added");
         let at = slowest.partition_point(|other| other.took >= request.took);
         slowest.insert(at, request);
-        slowest.truncate(EACH_INTERVAL);
-        slowest.get(EACH_INTERVAL - 1).map_or(LEAST, |last| last.took)
+        slowest.truncate(REQUESTS_PER_INTERVAL);
+        slowest.get(REQUESTS_PER_INTERVAL - 1).map_or(LEAST, |last| last.took)
     }
 }
 
-/// The slowest requests of all cores in the last hour, the newest first. `interval` is the current one.
+/// Returns the last hour's slowest requests across all cores, most recent first. `interval` is the
+/// current one.
 #[must_use]
 pub fn report<'a>(cores: impl Iterator<Item = &'a Mutex<Slow>>, interval: u64) -> Vec<SlowRequest> {
     let mut all = Vec::new();
     for core in cores {
         let slow = core.lock().unwrap_or_else(PoisonError::into_inner);
-        // A core that had no slow request for some time still has older intervals.
+        // A core with no recent slow requests may still hold expired intervals.
         let recent = slow.intervals.iter().filter(|(then, _)| then + INTERVALS as u64 > interval);
         all.extend(
             recent.flat_map(|(interval, list)| list.iter().map(|it| (*interval, it.clone()))),
@@ -106,7 +101,9 @@ pub fn report<'a>(cores: impl Iterator<Item = &'a Mutex<Slow>>, interval: u64) -
     all.sort_by_key(|(interval, request)| (*interval, std::cmp::Reverse(request.took)));
     let mut found: Vec<SlowRequest> = all
         .chunk_by(|(a, _), (b, _)| a == b)
-        .flat_map(|list| list.iter().take(EACH_INTERVAL).map(|(_, request)| request.clone()))
+        .flat_map(|list| {
+            list.iter().take(REQUESTS_PER_INTERVAL).map(|(_, request)| request.clone())
+        })
         .collect();
     found.sort_by_key(|request| std::cmp::Reverse(request.since_1970_ms));
     found
@@ -134,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_of_each_interval_stay_for_an_hour() {
+    fn the_slowest_requests_per_interval_are_kept_for_an_hour() {
         let cores = [Mutex::new(Slow::default()), Mutex::new(Slow::default())];
         for interval in 0..400 {
             for (core, slow) in cores.iter().enumerate() {
@@ -148,10 +145,10 @@ mod tests {
             }
         }
         let found: Vec<u64> = report(cores.iter(), 399).iter().map(|it| it.since_1970_ms).collect();
-        assert_eq!(found.len(), INTERVALS * EACH_INTERVAL);
+        assert_eq!(found.len(), INTERVALS * REQUESTS_PER_INTERVAL);
         let newest: Vec<u64> = (39_992..40_000).rev().chain([39_899]).collect();
         assert_eq!(found[..9], newest);
-        // Ten intervals without any.
-        assert_eq!(report(cores.iter(), 409).len(), (INTERVALS - 10) * EACH_INTERVAL);
+        // Ten intervals later, with no new slow requests.
+        assert_eq!(report(cores.iter(), 409).len(), (INTERVALS - 10) * REQUESTS_PER_INTERVAL);
     }
 }

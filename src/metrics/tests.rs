@@ -1,4 +1,4 @@
-//! Tests of the page `/metrics`.
+//! Tests for `/metrics`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ fn has(lines: &[String], line: &str) -> bool {
 }
 
 #[test]
-fn numbers_look_as_gos_client_writes_them() {
+fn numbers_are_formatted_like_gos_client() {
     let table = [
         (0.0, "0"),
         (1.0, "1"),
@@ -39,7 +39,7 @@ fn numbers_look_as_gos_client_writes_them() {
 }
 
 #[test]
-fn cores_are_summed_and_labels_are_etcds() {
+fn cores_are_summed_and_labels_match_etcd() {
     let cores = [Arc::new(Core::default()), Arc::new(Core::default())];
     let put = METHODS.iter().position(|m| m.name == "Put").expect("KV has Put");
     for core in &cores {
@@ -93,7 +93,7 @@ fn cores_are_summed_and_labels_are_etcds() {
 }
 
 #[test]
-fn every_method_is_there_before_its_first_call() {
+fn every_method_is_exported_before_its_first_call() {
     let lines = lines(&Facts::default(), &[Arc::new(Core::default())]);
     let started = lines.iter().filter(|line| line.starts_with("grpc_server_started_total{"));
     assert_eq!(started.count(), METHODS.len());

@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 
 use super::histogram::Summed;
 
-/// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Type {
     Counter,
@@ -12,12 +11,12 @@ pub(super) enum Type {
     Histogram,
 }
 
-/// A page that is being written.
+/// A metrics page under construction.
 #[derive(Default)]
 pub(super) struct Text(String);
 
 impl Text {
-    /// Begins a metric. Its samples must follow.
+    /// Starts a metric family. Its samples must follow.
     pub(super) fn family(&mut self, name: &str, kind: Type, help: &str) {
         let kind = match kind {
             Type::Counter => "counter",
@@ -27,14 +26,13 @@ impl Text {
         writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}").expect("into a String");
     }
 
-    /// Adds a sample.
     pub(super) fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
         self.0.push_str(name);
         self.labels(labels);
         writeln!(self.0, " {}", number(value)).expect("into a String");
     }
 
-    /// Adds the samples of a histogram.
+    /// Writes a histogram's bucket, sum and count samples.
     pub(super) fn histogram(&mut self, name: &str, labels: &[(&str, &str)], summed: &Summed) {
         let bounds = summed.bounds.iter().map(|ns| number(*ns as f64 / 1e9));
         let bucket = format!("{name}_bucket");
@@ -57,7 +55,7 @@ impl Text {
             self.0.push(if n == 0 { '{' } else { ',' });
             self.0.push_str(name);
             self.0.push_str("=\"");
-            // A page has thousands of values, and few of them come from clients.
+            // Fast path: a page has thousands of label values, and few come from clients.
             match value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
                 false => self.0.push_str(value),
                 true => self.0.push_str(
@@ -72,8 +70,8 @@ impl Text {
     }
 }
 
-/// Formats a number like Go's Prometheus client, so that the pages of etcd and cored can be compared line by line:
-/// the shortest form, with an exponent below 1e-4 and from 1e+06 on.
+/// Formats a number like Go's Prometheus client, so that etcd's and cored's output can be compared
+/// line by line: the shortest form, with an exponent below 1e-4 and from 1e+06.
 pub(super) fn number(value: f64) -> String {
     if !value.is_finite() {
         return match (value.is_nan(), value > 0.0) {
