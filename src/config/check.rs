@@ -1,4 +1,4 @@
-//! Checks the values of the flags, also in combination, and makes the [`Config`].
+//! Validates flag values, individually and in combination, and builds the [`Config`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
@@ -14,37 +14,36 @@ use super::url::{self, Url};
 use super::{AuthToken, Config, Error, Io, JwtOptions, Level, Retention, go, log, table, value};
 use crate::sizes;
 
-/// The value of `--quota-backend-bytes 0`.
+/// The meaning of `--quota-backend-bytes 0`.
 const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
 
-/// Above this etcd logs a warning.
+/// etcd logs a warning above this.
 const QUOTA_RECOMMENDED_MAX_BYTES: i64 = 8 << 30;
 
-/// Above this etcd logs a warning.
+/// etcd logs a warning above this.
 const REQUEST_BYTES_RECOMMENDED_MAX: u64 = 10 << 20;
 
-/// Upper limit of `--self-signed-cert-validity`: a certificate cannot end after the year 9999.
+/// Maximum `--self-signed-cert-validity`: a certificate cannot expire after the year 9999.
 const YEARS_MAX: u64 = 7900;
 
-/// Lower limit of `--checkpoint-wal-bytes`. With less, each write would cause a checkpoint.
+/// Minimum `--checkpoint-wal-bytes`. Any lower, and every write would trigger a checkpoint.
 const CHECKPOINT_WAL_BYTES_MIN: u64 = 32 << 10;
 
-/// Upper limit of `--lanes`: the carried state of all lanes must fit into the header of a segment.
+/// Maximum `--lanes`: the carried state of all lanes must fit in a segment header.
 const LANES_MAX: u64 = 256;
 
-/// etcd's shortest time between progress notifications.
+/// etcd's minimum interval between progress notifications.
 const PROGRESS_MIN: Duration = Duration::from_millis(100);
 
-/// The value of `--watch-progress-notify-interval 0`.
+/// The meaning of `--watch-progress-notify-interval 0`.
 const PROGRESS: Duration = Duration::from_secs(600);
 
-/// The value of `--warning-unary-request-duration 0`.
+/// The meaning of `--warning-unary-request-duration 0`.
 const SLOW_REQUEST: Duration = Duration::from_millis(300);
 
-/// The default time to live of tokens.
 const AUTH_TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// The costs that bcrypt allows, and the one that replaces an invalid cost.
+/// The valid bcrypt costs, and the fallback for an invalid one.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
 const BCRYPT_COST: u32 = 10;
 
@@ -63,7 +62,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
     let listen_peer_urls = listen(values, "listen-peer-urls")?;
     let advertise_peer_urls = advertised(values, "initial-advertise-peer-urls", &listen_peer_urls);
     let advertise_client_urls = advertised(values, "advertise-client-urls", &listen_client_urls);
-    // Not for a configuration file, where etcd uses the default.
+    // Like etcd, skip this check for a configuration file and use the default.
     if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
         return Err(Error::AdvertiseUnset);
     }
@@ -124,8 +123,8 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         client_tls,
         peer_tls,
         has_gateway: flag(values, "enable-grpc-gateway"),
-        cors: all_or(values.text("cors")),
-        host_whitelist: all_or(values.text("host-whitelist")),
+        cors: parse_allowlist(values.text("cors")),
+        host_whitelist: parse_allowlist(values.text("host-whitelist")),
         initial_cluster,
         discovery: discovery::read(values, notes)?,
         follow: discovery::source(values)?,
@@ -140,12 +139,12 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
         auto_compaction: auto_compaction(values, notes)?,
         heartbeat,
         election,
-        // As in etcd, which leaves this case to grpc-go.
+        // grpc-go's default, which etcd inherits.
         keepalive_min_time: match duration(values, "grpc-keepalive-min-time") {
             Duration::ZERO => Duration::from_secs(300),
             time => time,
         },
-        // As in etcd, clients are not pinged if one of both is 0.
+        // As in etcd, pings are disabled if either the interval or the timeout is 0.
         keepalive_interval: match keepalive_timeout {
             Duration::ZERO => Duration::ZERO,
             _ => duration(values, "grpc-keepalive-interval"),
@@ -186,7 +185,7 @@ pub(super) fn config(values: &Values, cpus: usize, notes: &mut Vec<Note>) -> Res
     })
 }
 
-/// The quota. Adds the notes that etcd logs about it at every start.
+/// Returns the quota, and adds the notes that etcd logs about it at startup.
 fn quota(values: &Values, notes: &mut Vec<Note>) -> i64 {
     let asked = value::number(values.text("quota-backend-bytes")).unwrap_or(0);
     let bytes = if asked == 0 { QUOTA_DEFAULT_BYTES } else { asked };
@@ -206,7 +205,7 @@ fn quota(values: &Values, notes: &mut Vec<Note>) -> i64 {
     bytes
 }
 
-/// The feature gates, also by their names in etcd 3.5.
+/// Reads the feature gates, including their etcd 3.5 flag names.
 fn features(values: &Values) -> Features {
     let mut features =
         Features::parse(values.text("feature-gates")).expect("checked when it was read");
@@ -221,7 +220,7 @@ fn features(values: &Values) -> Features {
     features
 }
 
-/// `None` if the feature gate is off. As in etcd, the time is checked in any case.
+/// Returns `None` if the feature gate is off. As in etcd, the value is validated regardless.
 fn compact_hash_check_time(
     values: &Values,
     features: &Features,
@@ -232,7 +231,7 @@ fn compact_hash_check_time(
     }
 }
 
-/// Parses the kind of token, and the options of `jwt`: `jwt,sign-method=ES256,priv-key=key.pem,ttl=10m`.
+/// Parses the token type and JWT options, such as `jwt,sign-method=ES256,priv-key=key.pem,ttl=10m`.
 fn auth_token(text: &str) -> Result<AuthToken, Error> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
@@ -273,11 +272,12 @@ fn bcrypt_cost(values: &Values, notes: &mut Vec<Note>) -> u32 {
     BCRYPT_COST
 }
 
-/// A plain number is hours or revisions, anything else a duration. In mode `revision`, etcd takes the nanoseconds of a
-/// duration as revisions. That is never intended, but loses nothing, so it only gets a warning.
+/// A plain number means hours or revisions; anything else is a duration. In `revision` mode, etcd
+/// treats a duration's nanoseconds as a revision count. Nobody intends that, but it loses no data,
+/// so it only gets a warning.
 fn auto_compaction(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Retention>, Error> {
     let text = text_or_default(values, "auto-compaction-retention");
-    let wrong = || Error::CompactionRetention(text.to_owned());
+    let invalid = || Error::CompactionRetention(text.to_owned());
     let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     match values.text("auto-compaction-mode") {
         "periodic" => {
@@ -286,12 +286,12 @@ fn auto_compaction(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Rete
                 None => go::parse_duration(text).ok(),
             };
             let ms = period.and_then(|period| u64::try_from(period.as_millis()).ok());
-            let ms = ms.ok_or_else(wrong)?;
+            let ms = ms.ok_or_else(invalid)?;
             Ok((ms > 0).then_some(Retention::Period { ms }))
         }
         "revision" => {
             let nanoseconds = || i64::try_from(go::parse_duration(text).ok()?.as_nanos()).ok();
-            let revisions = number.or_else(nanoseconds).ok_or_else(wrong)?;
+            let revisions = number.or_else(nanoseconds).ok_or_else(invalid)?;
             if number.is_none() && revisions > 0 {
                 let text = "the retention is a duration, but the mode is revision: its nanoseconds count as revisions";
                 let (key, value) = ("revisions", revisions.to_string());
@@ -320,7 +320,7 @@ fn election(values: &Values) -> Result<(Duration, Duration), Error> {
     Ok((heartbeat, election))
 }
 
-/// URLs to listen on. Their hosts must be IP addresses, or paths of Unix sockets.
+/// Parses listen URLs, whose hosts must be IP addresses or Unix socket paths.
 fn listen(values: &Values, flag: &'static str) -> Result<Vec<Url>, Error> {
     let urls = urls(values, flag);
     match urls.iter().find(|url| !url.is_local() && url.address().is_none()) {
@@ -329,34 +329,34 @@ fn listen(values: &Values, flag: &'static str) -> Result<Vec<Url>, Error> {
     }
 }
 
-/// What etcd logs of a URL without TLS when there are flags for TLS.
-struct Unused {
+/// etcd's warnings for a plaintext URL when TLS flags are set.
+struct UnusedTlsWarnings {
     key: &'static str,
     files: &'static str,
     auth: &'static str,
 }
 
-const UNUSED_BY_CLIENTS: Unused = Unused {
+const UNUSED_BY_CLIENTS: UnusedTlsWarnings = UnusedTlsWarnings {
     key: "client-url",
     files: "scheme is http or unix while key and cert files are present; ignoring key and cert files",
     auth: "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL",
 };
 
-const UNUSED_BY_PEERS: Unused = Unused {
+const UNUSED_BY_PEERS: UnusedTlsWarnings = UnusedTlsWarnings {
     key: "peer-url",
     files: "scheme is HTTP while key and cert files are present; ignoring key and cert files",
     auth: "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL",
 };
 
-fn warn_of_unused(tls: &Tls, url: &Url, unused: &Unused, notes: &mut Vec<Note>) {
+fn warn_of_unused(tls: &Tls, url: &Url, unused: &UnusedTlsWarnings, notes: &mut Vec<Note>) {
     let flags = [(tls.pair.is_some(), unused.files), (tls.client_cert_auth, unused.auth)];
     for (_, text) in flags.into_iter().filter(|(is_given, _)| *is_given && !url.is_secure()) {
         notes.push(Note { level: Level::Warn, text, key: unused.key, value: url.to_string() });
     }
 }
 
-/// Parses `--initial-cluster`, where a name with several URLs occurs several times. Whether this member is in the
-/// list is checked only at the first start.
+/// Parses `--initial-cluster`, which repeats a name for each of its URLs. Whether this member is
+/// listed is checked only on first startup.
 fn cluster(
     values: &Values,
     name: &str,
@@ -369,7 +369,8 @@ fn cluster(
     members(text)
 }
 
-/// `--initial-cluster`. etcd treats its default like a missing flag, also if it is written out next to another `--name`.
+/// Returns `--initial-cluster`. etcd treats the default value as unset, even when it is given
+/// explicitly with a different `--name`.
 pub(super) fn initial_cluster(values: &Values) -> &str {
     match values.text("initial-cluster") {
         "default=http://localhost:2380" => "",
@@ -377,7 +378,6 @@ pub(super) fn initial_cluster(values: &Values) -> &str {
     }
 }
 
-/// Parses a list of members.
 pub(super) fn members(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for member in text.split(',').filter(|member| !member.is_empty()) {
@@ -392,7 +392,7 @@ pub(super) fn members(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
 fn warn(values: &Values, members: usize, notes: &mut Vec<Note>) {
     if values.text("name") == "default" {
         notes.push(Note {
-            // Only a warning in a cluster, where two members could have this name.
+            // This matters only in a cluster, where two members could share the name.
             level: if members > 1 { Level::Warn } else { Level::Info },
             text: "it isn't recommended to use default name, please set a value for --name",
             key: "name",
@@ -407,7 +407,7 @@ fn warn(values: &Values, members: usize, notes: &mut Vec<Note>) {
     }
 }
 
-/// Parses a number. The format of all values was checked when they were read.
+/// Parses a count. Every value's syntax was validated when it was read.
 pub(super) fn count(values: &Values, flag: &str) -> u64 {
     value::count(values.text(flag)).expect("checked when it was read")
 }
@@ -420,8 +420,8 @@ pub(super) fn duration(values: &Values, flag: &str) -> Duration {
     value::duration(values.text(flag)).expect("checked when it was read")
 }
 
-/// A list in which `*` stands for everything. It is empty then.
-fn all_or(list: &str) -> Vec<String> {
+/// Parses an allowlist. Returns an empty list if it contains the wildcard `*`.
+fn parse_allowlist(list: &str) -> Vec<String> {
     let items = || list.split(',').filter(|item| !item.is_empty());
     if items().any(|item| item == "*") { Vec::new() } else { items().map(str::to_owned).collect() }
 }
@@ -436,15 +436,16 @@ fn urls(values: &Values, flag: &str) -> Vec<Url> {
     url::parse_list(text_or_default(values, flag)).expect("checked when it was read")
 }
 
-/// URLs to advertise. As in etcd, a member that listens on `0.0.0.0` advertises its host's address by default.
+/// Returns the URLs to advertise. As in etcd, a member listening on `0.0.0.0` advertises its host's
+/// address by default.
 fn advertised(values: &Values, flag: &str, listen: &[Url]) -> Vec<Url> {
     let any = listen.first().filter(|url| url.host == "0.0.0.0" && !values.is_set(flag));
     let own = any.and_then(|url| Some(Url { host: default_host()?.to_string(), ..url.clone() }));
     own.map_or_else(|| urls(values, flag), |url| vec![url])
 }
 
-/// The source address of the default route, IPv4 if there is one. Connecting a UDP socket only selects a route: nothing
-/// is sent to these documentation addresses.
+/// The default route's source address, preferring IPv4. Connecting a UDP socket only selects a
+/// route, so nothing is sent to these reserved documentation addresses.
 fn default_host() -> Option<IpAddr> {
     [("0.0.0.0:0", "203.0.113.1:9"), ("[::]:0", "[2001:db8::1]:9")].iter().find_map(|(own, far)| {
         let socket = UdpSocket::bind(own).ok()?;
@@ -461,7 +462,7 @@ fn within(values: &Values, flag: &'static str, min: u64, max: u64) -> Result<u64
     }
 }
 
-/// Any value of `--max-request-bytes` is accepted, as in etcd.
+/// Clamps `--max-request-bytes` instead of rejecting it, because etcd accepts any value.
 fn max_request_bytes(values: &Values, notes: &mut Vec<Note>) -> usize {
     let key = "max-request-bytes";
     let mut warn = |text| {

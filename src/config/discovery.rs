@@ -1,4 +1,5 @@
-//! The flags `--discovery-…`: how a new member finds the others without `--initial-cluster`.
+//! The `--discovery-…` flags, which let a new member find its peers without `--initial-cluster`,
+//! and the `--follow` flags.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,26 +11,26 @@ use super::read::Values;
 use super::tls::Pair;
 use super::{Error, Level, Note};
 
-/// Where the members of a new cluster find each other.
+/// How the members of a new cluster find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
-    /// In SRV records in DNS.
+    /// DNS SRV records.
     Dns {
         /// `--discovery-srv`.
         domain: String,
-        /// `--discovery-srv-name`, the ending of the names of the records.
+        /// `--discovery-srv-name`, the suffix of the record names.
         service_name: String,
     },
-    /// In another cluster.
+    /// A discovery service.
     Service(Box<Service>),
 }
 
-/// A cluster that members of others use to find each other.
+/// How to reach another cluster: a discovery service, or the source for `--follow`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
     /// `--discovery-endpoints`.
     pub endpoints: Vec<String>,
-    /// `--discovery-token`: the name of the new cluster there.
+    /// `--discovery-token`: the new cluster's name in the service.
     pub token: String,
     /// `--discovery-dial-timeout`.
     pub dial_timeout: Duration,
@@ -49,23 +50,21 @@ pub struct Service {
     pub user: Option<User>,
 }
 
-/// A user of the service.
+/// Credentials for the service.
 #[derive(Clone, PartialEq, Eq)]
 pub struct User {
-    /// Its name.
     pub name: String,
-    /// Its password.
     pub password: String,
 }
 
 impl fmt::Debug for User {
-    /// Without the password, so that it is never printed.
+    /// Omits the password.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// The cluster that `--follow` names.
+/// Reads the source cluster named by `--follow`.
 pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
     let text = |flag: &str| values.text(flag).to_owned();
     let path = |flag: &str| Some(text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -73,7 +72,7 @@ pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
     if endpoints.is_empty() {
         return Ok(None);
     }
-    // Only `--initial-cluster` tells the members which of them copies the other cluster.
+    // Only `--initial-cluster` determines which member copies the source.
     if !text("discovery-srv").is_empty() || !text("discovery-endpoints").is_empty() {
         return Err(Error::SeveralDiscoveries);
     }
@@ -152,14 +151,14 @@ pub(super) fn read(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Disc
     }))))
 }
 
-/// The user may contain the password, as `name:password`.
+/// `name` may include the password, as `name:password`.
 fn user(name: String, password: String) -> Option<User> {
     if name.is_empty() {
         return None;
     }
     match name.split_once(':') {
-        Some((name, password_of_name)) if password.is_empty() => {
-            Some(User { name: name.to_owned(), password: password_of_name.to_owned() })
+        Some((name, inline_password)) if password.is_empty() => {
+            Some(User { name: name.to_owned(), password: inline_password.to_owned() })
         }
         _ => Some(User { name, password }),
     }

@@ -1,16 +1,15 @@
-//! The feature gates of etcd 3.7: `--feature-gates Name=true,Other=false`. Few of them mean something here: see
-//! [`Features::has`].
+//! etcd 3.7's feature gates: `--feature-gates Name=true,Other=false`. All are accepted, but few
+//! have an effect in cored.
 
 use std::collections::BTreeMap;
 
 use super::go;
 
-/// A feature that can be turned on or off.
+/// A feature gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Feature {
-    /// Its name.
     pub name: &'static str,
-    /// How mature it is: `ALPHA` or `BETA`.
+    /// `ALPHA` or `BETA`.
     pub stage: &'static str,
     default: bool,
 }
@@ -27,13 +26,13 @@ const ALL_ALPHA: &str = "AllAlpha";
 const ALL_BETA: &str = "AllBeta";
 /// Members compare their data after each compaction.
 pub const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
-/// A member compares its data with the others before it serves.
+/// A member compares its data with its peers before serving clients.
 pub const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
 
 const FEATURES: [Feature; 11] = [
     alpha(ALL_ALPHA),
     beta(ALL_BETA, false),
-    // Off in etcd, where it reads the whole store at once.
+    // Off by default in etcd, where it reads the whole store in one pass.
     Feature { name: COMPACT_HASH_CHECK, stage: "ALPHA", default: true },
     beta("FastLeaseKeepAlive", true),
     alpha(INITIAL_CORRUPT_CHECK),
@@ -45,15 +44,12 @@ const FEATURES: [Feature; 11] = [
     beta("TxnModeWriteWithSharedBuffer", true),
 ];
 
-/// Which features are on.
+/// The feature gates that were set explicitly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Features(BTreeMap<&'static str, bool>);
 
 impl Features {
-    /// Reads the value of `--feature-gates`.
-    ///
-    /// # Errors
-    /// Those of etcd.
+    /// Parses `--feature-gates`. Error texts match etcd's.
     pub(super) fn parse(text: &str) -> Result<Features, String> {
         let mut given = BTreeMap::new();
         for gate in text.split(',').filter(|gate| !gate.is_empty()) {
@@ -74,22 +70,19 @@ impl Features {
         Ok(features)
     }
 
-    /// Sets a feature unless it was given by its own name.
+    /// Sets a gate unless `--feature-gates` already did.
     pub(super) fn set_unless_given(&mut self, name: &'static str, is_on: bool) {
         self.0.entry(name).or_insert(is_on);
     }
 
-    /// Whether this feature is on.
-    ///
-    /// # Panics
-    /// If etcd has no such feature.
+    /// Whether the gate is enabled. Panics if etcd has no such gate.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         let feature = FEATURES.iter().find(|feature| feature.name == name);
         self.is_on(feature.expect("a feature of etcd"))
     }
 
-    /// All features, and whether they are on.
+    /// Returns every gate and whether it is enabled.
     pub fn all(&self) -> impl Iterator<Item = (&'static Feature, bool)> {
         FEATURES.iter().map(|feature| (feature, self.is_on(feature)))
     }

@@ -1,5 +1,6 @@
-//! Reads `--config-file`, in YAML or JSON, like etcd. Its keys are the names of the flags, in any case. Some of them are
-//! in nested maps, where they have other names. Whether a member may start without the rest is decided in `ignored`.
+//! Reads `--config-file`, in YAML or JSON, as etcd does. Keys are case-insensitive flag names,
+//! except in nested sections, which use other names. `ignored` decides whether the member may start
+//! despite unrecognized keys.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,10 +11,10 @@ use super::table::{self, Flag, Form};
 use super::value;
 use super::yaml::{self, Map, Node, Stream, Value};
 
-/// Follows each item of a list in place of a comma, which an item may contain.
+/// Terminates each list item, because items may contain commas.
 pub(super) const ITEM_END: char = '\0';
 
-/// The nested maps of the file. Any other map is a value of the wrong type.
+/// The file's nested sections. Any other map is a type error.
 const SECTIONS: &[&str] = &[
     "client-transport-security",
     "peer-transport-security",
@@ -22,12 +23,12 @@ const SECTIONS: &[&str] = &[
     "discovery-config.client",
     "discovery-config.client.secure",
     "discovery-config.client.auth",
-    // Names of Go fields. They are the only way to give etcd a revocation list in a file.
+    // Go field names: the only way to give etcd a revocation list in a file.
     "clienttlsinfo",
     "peertlsinfo",
 ];
 
-/// The keys of both TLS sections that are named like their flags.
+/// Keys in both TLS sections that share their flag's name.
 const TLS_KEYS: &[&str] = &[
     "cert-file",
     "key-file",
@@ -38,72 +39,59 @@ const TLS_KEYS: &[&str] = &[
     "auto-tls",
 ];
 
-/// etcd does not read these flags from a file, or does not validate them there, so any value lets it start.
+/// etcd ignores or does not validate these flags in a file, so any value must be accepted.
 const UNCHECKED: &[&str] =
     &["raft-read-timeout", "raft-write-timeout", "discovery-fallback", "v2-deprecation"];
 
-/// For these flags an empty text is a value. For the others it means the default.
+/// Flags for which the empty string is a value. For all others it selects the default.
 const MAY_BE_EMPTY: &[&str] = &["auth-token", "initial-cluster-token"];
 
-/// Why the file cannot be used. The texts are etcd's.
+/// Why the file was rejected. The texts match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The file cannot be read.
     #[error("open {path}: {reason}")]
-    Open {
-        /// The file.
-        path: String,
-        /// The error of the operating system.
-        reason: String,
-    },
+    Open { path: String, reason: String },
     /// The file is neither YAML nor JSON.
     #[error("error converting YAML to JSON: yaml: {0}")]
     Syntax(String),
-    /// Its content is not a map.
+    /// The top-level value is not a map.
     #[error(
         "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {0} into Go value of type embed.configYAML"
     )]
     NoMap(String),
-    /// A value has the wrong type, for instance a text instead of a number.
+    /// A value has the wrong type, such as a string instead of a number.
     #[error(
         "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go struct field configYAML.Config.{key} of type {wanted}"
     )]
     Type {
-        /// The key.
         key: String,
-        /// The type of the value.
         found: String,
-        /// The expected type, by its name in Go.
+        /// The Go name of the expected type.
         wanted: &'static str,
     },
     /// A value has the right type, but is invalid.
     #[error("unexpected error setting up {key}: {reason}")]
-    Value {
-        /// The key.
-        key: String,
-        /// What is wrong with it.
-        reason: String,
-    },
+    Value { key: String, reason: String },
 }
 
-/// What a file says.
+/// A parsed configuration file.
 #[derive(Default)]
 pub(super) struct Content {
-    /// By the name of the flag.
+    /// Keyed by flag name.
     pub settings: BTreeMap<&'static str, Setting>,
     pub ignored: Vec<Ignored>,
 }
 
-/// The value of a flag.
+/// A flag's value in the file.
 pub(super) struct Setting {
-    /// As on a command line, except for [`ITEM_END`]. Its format has been checked.
+    /// The value in command-line syntax, except for [`ITEM_END`]. Already validated.
     pub text: String,
-    /// The key as it was written, after its sections.
+    /// The key as written, prefixed with its sections.
     name: String,
     priority: Priority,
 }
 
-/// Decides between two keys for one flag, so that a key that etcd ignores never overrides one that it reads.
+/// Ranks two keys for the same flag, so that a key etcd ignores never overrides one it reads.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Priority {
     OldName,
@@ -111,7 +99,6 @@ enum Priority {
     Section,
 }
 
-/// Reads a configuration file.
 pub(super) fn read(path: &str) -> Result<Content, Error> {
     let text = std::fs::read_to_string(Path::new(path))
         .map_err(|error| Error::Open { path: path.to_owned(), reason: error.to_string() })?;
@@ -178,8 +165,10 @@ impl Content {
         }
     }
 
-    /// Records every scalar in `node`. With `templates`, it skips the nodes that aliases use: `x-tls: &tls {…}` has its
-    /// effect elsewhere. But not `peer-transport-securty: &tls {…}`, which is also meant for the side that it names.
+    /// Records every scalar in `node` as ignored. With `templates`, skips nodes referenced by
+    /// aliases, because `x-tls: &tls {…}` takes effect elsewhere. A map that names a side, such as
+    /// the misspelled `peer-transport-securty: &tls {…}`, is still recorded: it was meant to apply
+    /// too.
     fn ignore(&mut self, name: &str, node: &Node, cause: Cause, templates: Option<&Stream>) {
         let names_side = ["client", "peer"].iter().any(|side| name.to_lowercase().contains(side));
         let is_section = names_side && matches!(node.value, Value::Map(_));
@@ -211,12 +200,12 @@ fn joined(section: &str, key: &str) -> String {
     if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") }
 }
 
-/// The flag for `key` in this section. Both are in lower case.
+/// Finds the flag for `key` in `section`. Both must be lowercase.
 fn find(section: &str, key: &str) -> Option<(&'static Flag, Priority)> {
     const CLIENT: &str = "client-transport-security";
     const PEER: &str = "peer-transport-security";
     let name = match (section, key) {
-        // etcd reads this Go field, too. Its value is a map, which is rejected.
+        // etcd also reads this Go field. Its value is a map, which we reject.
         ("", "hostwhitelist") => "host-whitelist".to_owned(),
         ("", _) => {
             let flag = table::find(key)?;
@@ -241,7 +230,7 @@ fn find(section: &str, key: &str) -> Option<(&'static Flag, Priority)> {
     Some((table::find(&name)?, Priority::Section))
 }
 
-/// Converts a value to the text that a command line would have, and checks its format.
+/// Converts a value to command-line syntax and validates it.
 fn text(flag: &Flag, value: &Value) -> Result<String, Error> {
     let key = || flag.name.to_owned();
     let wrong = |wanted| Error::Type {
@@ -275,7 +264,7 @@ fn text(flag: &Flag, value: &Value) -> Result<String, Error> {
     Ok(text)
 }
 
-/// The type of a value, with the text of Go's JSON errors.
+/// Describes a value's type as Go's JSON errors do.
 fn described(value: &Value) -> String {
     match value {
         Value::Text(_) => "string".to_owned(),

@@ -1,73 +1,67 @@
-//! What the [table](super::table) says of each flag, and how a flag is found by its name.
+//! The row type of the flag [table](super::table), its constructors, and lookup by name.
 
 use super::table::FLAGS;
 
-/// Flags whose values are in no page, log line or error.
+/// Flags whose values must never appear in HTTP responses, logs or errors.
 pub const SECRETS: &[&str] =
     &["discovery-password", "discovery-user", "follow-password", "follow-user"];
 
-/// The format of a flag's value.
+/// The syntax of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// Any text.
     Text,
-    /// One of these values.
     OneOf(&'static [&'static str]),
-    /// Texts, separated by commas.
+    /// Comma-separated strings.
     List,
-    /// `true` or `false`. Without a value it is `true`.
+    /// `true` or `false`. A bare flag means `true`.
     Bool,
-    /// An integer, not negative.
+    /// A non-negative integer.
     Count,
-    /// An integer.
+    /// A signed integer.
     Number,
     /// A duration in Go's format: `1h30m`, `100ms`.
     Duration,
-    /// URLs, separated by commas.
+    /// Comma-separated URLs.
     Urls,
-    /// URLs, separated by commas, or `*` for all.
+    /// Comma-separated URLs, or `*` for all.
     Origins,
-    /// etcd's feature gates: `Name=true`, separated by commas.
+    /// Comma-separated feature gates: `Name=true`.
     Gates,
 }
 
-/// What this server does with a flag.
+/// How cored supports a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
-    /// etcd's flag, with etcd's meaning.
+    /// An etcd flag with the same meaning.
     Etcd,
-    /// etcd's flag. It is accepted, but has no effect. Its help says why.
+    /// An etcd flag that is accepted but has no effect. Its help text says why.
     NoEffect,
-    /// A flag that etcd does not have.
+    /// A cored-only flag.
     Own,
 }
 
-/// One flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
     /// The name, without dashes.
     pub name: &'static str,
-    /// The default value.
     pub default: &'static str,
-    /// The format of its value.
     pub form: Form,
-    /// Whether the flag has an effect.
     pub support: Support,
-    /// Its section in `--help`. Empty for flags without effect.
+    /// The `--help` section. Empty for flags with no effect.
     pub section: &'static str,
     /// What the flag does, or why it has no effect.
     pub help: &'static str,
 }
 
 impl Flag {
-    /// A value as it may be shown.
+    /// Returns `value`, redacted if this flag is a secret.
     #[must_use]
     pub fn shown<'a>(&self, value: &'a str) -> &'a str {
         if SECRETS.contains(&self.name) { "…" } else { value }
     }
 }
 
-/// The section of all flags that only cored has.
+/// The `--help` section for cored-only flags.
 const CORES: &str = "Cores";
 
 pub(super) const fn etcd(
@@ -89,23 +83,22 @@ pub(super) const fn no_effect(
     Flag { name, default, form, support: Support::NoEffect, section: "", help: why }
 }
 
-/// A flag for the move from another cluster.
+/// A flag for migrating from another cluster.
 pub(super) const fn follow(name: &'static str, help: &'static str) -> Flag {
     Flag { name, default: "", form: Form::Text, support: Support::Own, section: "Clustering", help }
 }
 
-/// `--follow-reads`.
 pub(super) const FOLLOW_READS: Flag = Flag {
     default: "source",
     form: Form::OneOf(&["source", "local"]),
     ..follow(
         "follow-reads",
-        "Who answers watches and serializable reads until then: the other cluster, or this member with its own data.",
+        "Where watches and serializable reads are served until the takeover: 'source' or 'local' (this member's data).",
     )
 };
 
-/// `allowed-cn` in `client-transport-security`. etcd has no flag for this key of the configuration file, so it is not in
-/// the table.
+/// `allowed-cn` in `client-transport-security`. etcd has no flag for this configuration key, so it
+/// is not in the table.
 pub(super) const CLIENT_ALLOWED_CN: Flag = etcd("", "client-cert-allowed-cn", "", Form::List, "");
 
 pub(super) const fn own(
@@ -138,7 +131,7 @@ const ONCE_EXPERIMENTAL: &[&str] = &[
     "watch-progress-notify-interval",
 ];
 
-/// The flag with this name, also by its name in older releases of etcd.
+/// Looks up a flag by its current name or its name in older etcd releases.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Flag> {
     let renamed = name.strip_prefix("experimental-");

@@ -1,5 +1,5 @@
-//! Texts as etcd and its tools read and write them, which are those of Go: quoted strings, durations, and the words of a
-//! line.
+//! Go's text formats, as etcd and its tools read and write them: quoted strings, durations, numbers
+//! and word splitting. Parse errors use Go's texts.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -27,24 +27,24 @@ pub fn quoted(bytes: &[u8]) -> String {
                 c if u32::from(c) < 0x10000 => write!(out, "\\u{:04x}", u32::from(c)),
                 c => write!(out, "\\U{:08x}", u32::from(c)),
             };
-            done.expect("a string takes everything");
+            done.expect("writing to a String cannot fail");
         }
         for byte in chunk.invalid() {
-            write!(out, "\\x{byte:02x}").expect("a string takes everything");
+            write!(out, "\\x{byte:02x}").expect("writing to a String cannot fail");
         }
     }
     out.push('"');
     out
 }
 
-/// The standard library escapes characters that are not printable. It does not escape combining marks after another
-/// character.
+/// Relies on `escape_debug`, which escapes unprintable characters. The leading `a` stops it from
+/// escaping combining marks.
 fn is_printable(c: char) -> bool {
     matches!(c, '\'') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
 }
 
-/// Reads a literal in double or back quotes at the beginning of `text`, after white space. Returns its value and the
-/// rest.
+/// Parses a double-quoted or backquoted literal at the start of `text`, skipping whitespace.
+/// Returns its value and the remaining text.
 #[must_use]
 pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     let text = text.trim_start();
@@ -97,33 +97,33 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Adds a byte whose escape has no digits.
+/// Pushes the byte of a digitless escape, and returns the number of digits consumed.
 fn push(value: &mut Vec<u8>, byte: u8) -> usize {
     value.push(byte);
     0
 }
 
-/// Splits a line into words. Quotes keep spaces together; those in double quotes are read by [`unquoted`]. `None` if one
-/// of these is invalid.
+/// Splits a line into words, honoring quotes. Double-quoted words are parsed by [`unquoted`];
+/// returns `None` if one is invalid.
 #[must_use]
 pub fn words(line: &str) -> Option<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(c) = rest.chars().next() {
-        let behind = &rest[c.len_utf8()..];
+        let after = &rest[c.len_utf8()..];
         rest = match c {
-            '"' if has_end(behind) => {
+            '"' if has_closing_quote(after) => {
                 let (word, rest) = unquoted(rest)?;
                 words.push(OsString::from_vec(word));
                 rest
             }
-            '\'' if behind.contains('\'') => {
-                let (word, rest) = behind.split_once('\'').expect("it has one");
+            '\'' if after.contains('\'') => {
+                let (word, rest) = after.split_once('\'').expect("checked by the guard");
                 words.push(word.into());
                 rest
             }
-            // The quote is never closed, so it is skipped.
-            '"' | '\'' => behind,
+            // Skip an unterminated quote.
+            '"' | '\'' => after,
             _ => {
                 let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
                 words.push(rest[..end].into());
@@ -135,8 +135,8 @@ pub fn words(line: &str) -> Option<Vec<OsString>> {
     Some(words)
 }
 
-/// Whether a double quote follows that is not escaped.
-fn has_end(text: &str) -> bool {
+/// Whether `text` contains an unescaped double quote.
+fn has_closing_quote(text: &str) -> bool {
     let mut is_escaped = false;
     text.chars().any(|c| {
         let ends = c == '"' && !is_escaped;
@@ -172,17 +172,14 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// The text of an error of the operating system.
+/// Formats an OS error as Go does.
 #[must_use]
 pub fn system(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()
 }
 
-/// Reads a duration, such as `300ms` or `1h30m`.
-///
-/// # Errors
-/// Go's text for what is wrong.
+/// Parses a duration, such as `300ms` or `1h30m`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const UNITS: [(&str, f64); 8] = [
         ("ns", 1e-9),
@@ -205,9 +202,9 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
     while !rest.is_empty() {
         let is_digit = |c: char| c.is_ascii_digit() || c == '.';
-        let (number, behind) = rest.split_at(rest.find(|c| !is_digit(c)).unwrap_or(rest.len()));
+        let (number, after) = rest.split_at(rest.find(|c| !is_digit(c)).unwrap_or(rest.len()));
         let number: f64 = number.parse().map_err(|_| invalid())?;
-        let (unit, behind) = behind.split_at(behind.find(is_digit).unwrap_or(behind.len()));
+        let (unit, after) = after.split_at(after.find(is_digit).unwrap_or(after.len()));
         if unit.is_empty() {
             return Err(format!("time: missing unit in duration {}", quoted(text.as_bytes())));
         }
@@ -217,17 +214,14 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         };
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(unknown)?;
         seconds += number * factor;
-        rest = behind;
+        rest = after;
     }
-    // Go's longest duration is 292 years.
+    // Go's maximum duration is 292 years.
     let duration = Duration::try_from_secs_f64(seconds).ok();
     duration.filter(|duration| i64::try_from(duration.as_nanos()).is_ok()).ok_or_else(invalid)
 }
 
-/// Reads a truth value.
-///
-/// # Errors
-/// Go's text for what is wrong.
+/// Parses a boolean like `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -236,10 +230,7 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Reads a number of this type.
-///
-/// # Errors
-/// Go's text for what is wrong.
+/// Parses an integer like `strconv.ParseInt` or `strconv.ParseUint`.
 pub fn parse_number<N: Number>(text: &str, radix: u32) -> Result<N, String> {
     N::parse(text, radix).map_err(|error| {
         let why = match error.kind() {
@@ -252,23 +243,16 @@ pub fn parse_number<N: Number>(text: &str, radix: u32) -> Result<N, String> {
     })
 }
 
-/// Reads a decimal number, for flags.
-///
-/// # Errors
-/// As [`parse_number`].
+/// Parses a decimal flag value.
 pub fn parse_int(text: &str) -> Result<i64, String> {
     parse_number(text, 10)
 }
 
-/// The number types of the API.
+/// The API's integer types.
 pub trait Number: Sized {
-    /// Name of the Go function that parses such a number, for error texts.
+    /// The corresponding Go function, for error texts.
     const NAME: &'static str;
 
-    /// Parses a number.
-    ///
-    /// # Errors
-    /// The text is not a number of this type.
     fn parse(text: &str, radix: u32) -> Result<Self, std::num::ParseIntError>;
 }
 
@@ -323,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_those_of_go() {
+    fn durations_match_go() {
         let texts = [
             (0, "0s"),
             (999, "999ns"),

@@ -1,11 +1,11 @@
-//! The texts of `--help` and of errors on the command line.
+//! The `--help` and usage texts.
 
 use super::table::{FLAGS, Flag, Support};
 
-/// The longest line of a list of names.
-const LINE: usize = 96;
+/// Maximum line width for a list of flag names.
+const LINE_WIDTH_MAX: usize = 96;
 
-/// The usage text, which is printed after an error on the command line.
+/// Printed after a command-line error.
 pub const USAGE: &str = "\
 Usage:
 
@@ -13,16 +13,16 @@ Usage:
     Start a server.
 
   cored dev [--members N] [--data-dir DIR]
-    Run a cluster of three or N members on this machine, for trying it out.
+    Run a local test cluster of N members (default 3).
 
   cored verify DIR
-    Check every byte of the data directory of a stopped server.
+    Verify every byte of a stopped server's data directory.
 
   cored dump DIR
-    Print what is in the data directory of a stopped server.
+    Print the contents of a stopped server's data directory.
 
   cored --version
-    Show the version of cored, and of the etcd that it is compatible with.
+    Show the cored version and the etcd version it is compatible with.
 
   cored -h | --help
     Show the help information about cored.
@@ -31,7 +31,6 @@ Flags may be written with one dash or two, and are also read from the environmen
 --data-dir from CORED_DATA_DIR, and from ETCD_DATA_DIR.
 ";
 
-/// The text of `--help`.
 #[must_use]
 pub fn help() -> String {
     let mut text = USAGE.to_owned();
@@ -46,17 +45,17 @@ pub fn help() -> String {
             text.push_str(&format!("    {line}\n"));
         }
     }
-    text.push_str("\nFlags of etcd that are accepted and change nothing:\n");
+    text.push_str("\netcd flags that are accepted but have no effect:\n");
     text.push_str(&names(Support::NoEffect));
     text
 }
 
-/// The names of all flags with this support, several on a line.
+/// Lists the flags with the given support, several per line.
 fn names(support: Support) -> String {
     let mut text = String::new();
     let mut line = String::from(" ");
     for Flag { name, .. } in FLAGS.iter().filter(|flag| flag.support == support) {
-        if line.len() + name.len() > LINE {
+        if line.len() + name.len() > LINE_WIDTH_MAX {
             text.push_str(&line);
             text.push('\n');
             line.truncate(1);

@@ -1,14 +1,15 @@
-//! Decides whether a member may start although a part of its configuration has no effect.
+//! Decides whether a member may start when part of its configuration has no effect.
 //!
-//! etcd skips unknown keys and variables, all but the first YAML document, the first of two equal keys, and all flags
-//! next to `--config-file`. Real configurations are full of such leftovers, so cored starts, too, and warns. The exception
-//! is a setting that asks for a protection which the member would not have:
+//! etcd ignores unknown keys and variables, all but the first YAML document, the first of two
+//! duplicate keys, and all flags given alongside `--config-file`. Real configurations are full of
+//! such leftovers, so cored also starts, with a warning. The exception is a setting that requests a
+//! protection the member would then lack:
 //!
 //! ```text
 //! enable-v2: true                                  warning
 //! client-cert-auht: true                           error
 //! client-cert-auht: true, and a trusted-ca-file    warning: clients need a certificate anyway
-//! enable-auth: true                                error: it is about security, and its meaning is unknown
+//! enable-auth: true                                error: an unknown security setting
 //! ```
 
 use super::tls::{Allowed, Tls, Version};
@@ -17,7 +18,7 @@ use super::{Config, Error, Level, Note, Url, table};
 /// A setting that has no effect.
 #[derive(Clone, Debug)]
 pub(super) struct Ignored {
-    /// As it was written: a flag, a variable, or a key after its sections and dots.
+    /// As written: a flag, a variable, or a dotted key path.
     pub name: String,
     /// Never logged: it may be a password.
     pub value: String,
@@ -37,7 +38,7 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    /// The message for the log, and the name of its field.
+    /// Returns the log message and its field name.
     fn message(self) -> (&'static str, &'static str) {
         match self {
             Cause::UnknownKey => ("unknown key in the configuration file", "key"),
@@ -54,17 +55,15 @@ impl Cause {
     }
 }
 
-/// An unknown key that contains one of these is about security. Not so a variable: images and scripts keep their own
-/// under `ETCD_`.
+/// An unknown key that contains one of these is treated as a security setting. Variables are
+/// exempt, because images and scripts define their own under `ETCD_`.
 const SECURITY_WORDS: &[&str] = &["secur", "tls", "ssl", "cert", "auth", "trust", "allowed"];
 
-/// Names about security that restrict nobody. Without its certificate, an `https` URL fails by itself.
+/// Security-related names that restrict nothing. An `https` URL without a certificate fails anyway.
 const UNRESTRICTING: &[&str] = &["certfile", "keyfile", "autotls", "sanverification"];
 
-/// Adds a warning for each setting.
-///
-/// # Errors
-/// [`Error::Ignored`] for the first setting without which `config` may be less protected.
+/// Adds a warning for each ignored setting. Fails with [`Error::Ignored`] on the first one whose
+/// absence could weaken `config`'s security.
 pub(super) fn check(
     settings: Vec<Ignored>,
     config: &Config,
@@ -75,7 +74,7 @@ pub(super) fn check(
         if setting.is_needed_by(config) {
             return Err(Error::Ignored { name: setting.name, reason: text });
         }
-        // The items of a list have one name.
+        // Warn only once for all items of a list.
         let note = Note { level: Level::Warn, text, key, value: setting.name };
         if notes.last() != Some(&note) {
             notes.push(note);
@@ -85,7 +84,7 @@ pub(super) fn check(
 }
 
 impl Ignored {
-    /// Whether this asks for a protection that `config` lacks, or for one that is unknown.
+    /// Whether this setting requests a protection that `config` lacks, or an unknown one.
     fn is_needed_by(&self, config: &Config) -> bool {
         let key = self.name.rsplit('.').next().unwrap_or_default();
         let (path, name) = (letters(&self.name), letters(key));
@@ -144,16 +143,17 @@ impl Ignored {
     }
 }
 
-/// The letters of a name in lower case, so that `clientCertAuth` and `CLIENT_CERT_AUTH` are equal.
+/// Normalizes a name to lowercase letters, so that `clientCertAuth` equals `CLIENT_CERT_AUTH`.
 fn letters(name: &str) -> String {
     name.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect()
 }
 
-/// Whether `name` contains `known`, with one typo if that has 8 letters, or two if it has 12. This is the edit distance
-/// to the best substring (Sellers, 1980).
+/// Whether `name` contains `known`, allowing one typo if `known` has 8 or more letters and two
+/// from 12. Computes the edit distance to the best-matching substring (Sellers, 1980).
 fn resembles(name: &str, known: &str) -> bool {
     let typos_max = (known.len().saturating_sub(4) / 4).min(2);
-    // For each position in `name`: the edits for the letters of `known` so far, if the match ends there.
+    // `edits[i]` is the distance between the prefix of `known` seen so far and the best match
+    // ending at `i` in `name`.
     let mut edits = vec![0; name.len() + 1];
     for wanted in known.bytes() {
         let mut diagonal = edits[0];

@@ -1,4 +1,4 @@
-//! The flags of the log. It is written elsewhere.
+//! Parses the logging flags.
 
 use std::time::Duration;
 
@@ -8,36 +8,30 @@ use super::Error;
 use super::check::flag;
 use super::read::Values;
 
-/// The value of `maxsize` 0.
+/// The meaning of `maxsize` 0.
 const ROTATION_SIZE_MIB: u64 = 100;
 
-/// The level of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Details for debugging.
     Debug,
-    /// Normal events.
     Info,
-    /// Unexpected events.
     Warn,
-    /// Failures.
     Error,
 }
 
-/// The configuration of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
     /// `--log-level`.
     pub level: Level,
-    /// `--log-outputs`: `stderr`, `stdout` or paths of files.
+    /// `--log-outputs`: `stderr`, `stdout` or file paths.
     pub outputs: Vec<String>,
     /// `--log-format`.
     pub format: LogFormat,
-    /// `--enable-log-rotation`, for the one file among the outputs.
+    /// `--enable-log-rotation`. Applies to the single file among the outputs.
     pub rotation: Option<Rotation>,
 }
 
-/// `--log-rotation-config-json`, with the meaning that it has in etcd's library, `lumberjack`.
+/// `--log-rotation-config-json`, with the semantics of `lumberjack`, the library etcd uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rotation {
     /// `maxsize`: the file is rotated before it exceeds this size.
@@ -46,25 +40,25 @@ pub struct Rotation {
     pub age_max: Option<Duration>,
     /// `maxbackups`: only this many of the latest rotated files are kept.
     pub backups_max: Option<usize>,
-    /// `localtime`: the names of rotated files have the local time, not UTC.
+    /// `localtime`: rotated file names use local time instead of UTC.
     pub local_time: bool,
     /// `compress`: rotated files are compressed with gzip.
     pub compress: bool,
 }
 
-/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     /// JSON, as in etcd.
     Json,
-    /// Fields with tabs between them.
+    /// Tab-separated fields.
     Console,
-    /// No flag sets the log: JSON, but on a terminal plain lines, and only warnings and errors.
+    /// Used when no logging flag is set: JSON, except on a terminal, which gets only warnings and
+    /// errors as plain lines.
     Auto,
 }
 
 impl Default for LogConfig {
-    /// The log before the flags have been read.
+    /// Used until the flags have been parsed.
     fn default() -> LogConfig {
         LogConfig {
             level: Level::Info,
@@ -86,10 +80,10 @@ pub(super) fn read(values: &Values) -> Result<LogConfig, Error> {
         "error" | "dpanic" | "panic" | "fatal" => Level::Error,
         _ => return Err(Error::LogLevel(values.text("log-level").to_owned())),
     };
-    let is_chosen =
+    let is_configured =
         ["log-level", "log-format", "log-outputs"].iter().any(|flag| values.is_set(flag));
     let format = match values.text("log-format") {
-        "json" | "" if is_chosen => LogFormat::Json,
+        "json" | "" if is_configured => LogFormat::Json,
         "json" => LogFormat::Auto,
         "console" => LogFormat::Console,
         other => return Err(Error::LogFormat(other.to_owned())),
@@ -120,7 +114,7 @@ fn rotation(values: &Values, outputs: &[String]) -> Result<Rotation, Error> {
     }
     let fields: Map<String, Value> = serde_json::from_str(values.text("log-rotation-config-json"))
         .map_err(|error| Error::Rotation(error.to_string()))?;
-    // As in Go's JSON, names match in any case, and `null` is like a missing field.
+    // As in Go's JSON decoder, names are case-insensitive and `null` means absent.
     let field = |name: &str| {
         let found = fields.iter().rfind(|(key, _)| key.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value).filter(|value| !value.is_null())

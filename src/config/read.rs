@@ -1,5 +1,5 @@
-//! Reads the values of flags from command line, environment or configuration file, and checks their format. `check`
-//! checks what they mean.
+//! Reads flag values from the command line, environment or configuration file, and validates their
+//! syntax. `check` validates their meaning.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,11 @@ use super::ignored::{self, Cause, Ignored};
 use super::table::{self, FLAGS, Flag, Form, Support};
 use super::{Config, Error, Level, check, file, value, version_text};
 
-/// Variables that set no flag. Container images of etcd set the first one. The other one is for `dns`.
+/// Variables that are not flags. etcd's container images set the first; `dns` reads the second.
 const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER"];
 
-/// Flags of etcd 0.4 that etcd still accepts and ignores. Not so `--config`: whoever gives it expects a file to be read.
+/// etcd 0.4 flags that etcd still accepts and ignores. `--config` is left out, because anyone who
+/// passes it expects a file to be read.
 const OBSOLETE: &[&str] = &[
     "cluster-active-size",
     "cluster-remove-delay",
@@ -32,27 +33,24 @@ const OBSOLETE: &[&str] = &[
     "vv",
 ];
 
-/// A message for the log, which is not set up yet.
+/// A log message deferred until logging is set up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// The level.
     pub level: Level,
-    /// The message.
     pub text: &'static str,
-    /// The name of the value.
+    /// The name of the structured field that holds `value`.
     pub key: &'static str,
-    /// A value that belongs to the message.
     pub value: String,
 }
 
-/// Why the program ends without starting a member.
+/// Why the process exits without starting a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The user asked for this text: print it to standard output, exit with 0.
+    /// Help or version output: print it to stdout and exit with 0.
     Print(String),
-    /// The command line is invalid: print the text to standard error, exit with 2.
+    /// An invalid command line: print the text to stderr and exit with 2.
     Usage(String),
-    /// The configuration is invalid: log the error, exit with 1.
+    /// An invalid configuration: log the error and exit with 1.
     Invalid(Error),
 }
 
@@ -62,7 +60,7 @@ impl From<Error> for Stop {
     }
 }
 
-/// The source of a value.
+/// Where a value came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Source {
     Default,
@@ -71,17 +69,17 @@ enum Source {
     CommandLine,
 }
 
-/// The values of all flags. Their format has been checked.
+/// The values of all flags, with validated syntax.
 #[derive(Debug)]
 pub(super) struct Values(BTreeMap<&'static str, (String, Source)>);
 
 impl Values {
-    /// The value of a flag.
     pub(super) fn text(&self, flag: &str) -> &str {
         &self.0[flag].0
     }
 
-    /// The items of a list. Empty ones count only in a file, where they were written as items.
+    /// Returns a list's items. Empty items are kept only if they came from a file, where they are
+    /// explicit.
     pub(super) fn list(&self, flag: &str) -> Vec<String> {
         match &self.0[flag] {
             (text, Source::File) => {
@@ -93,22 +91,19 @@ impl Values {
         }
     }
 
-    /// Whether the value is not just the default.
+    /// Whether the flag was set by any source.
     pub(super) fn is_set(&self, flag: &str) -> bool {
         self.0[flag].1 != Source::Default
     }
 
-    /// Whether it was given on the command line or in the environment.
+    /// Whether the flag was set on the command line or in the environment.
     pub(super) fn is_given(&self, flag: &str) -> bool {
         matches!(self.0[flag].1, Source::Environment | Source::CommandLine)
     }
 }
 
-/// Reads the configuration from the arguments (without the program's name) and the environment, or from the
-/// configuration file that one of them names. `cpus` is the number of CPUs that this process may use.
-///
-/// # Errors
-/// See [`Stop`].
+/// Reads the configuration from the arguments (excluding the binary name) and environment, or from
+/// the configuration file they name. `cpus` is the number of CPUs available to this process.
 pub fn read(
     arguments: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -128,7 +123,7 @@ pub fn read(
     };
     let ignored = match path {
         Some(path) => {
-            let mut ignored = next_to_file(&values, environment);
+            let mut ignored = overridden_by_file(&values, environment);
             values = defaults();
             ignored.extend(configuration_file(path, &mut values, &mut notes)?);
             ignored
@@ -146,7 +141,7 @@ fn defaults() -> Values {
     Values(FLAGS.iter().chain([&CLIENT_ALLOWED_CN]).map(default).collect())
 }
 
-/// Adds notes for the flags that have no effect, unless they have their default value.
+/// Adds a note for each no-effect flag that differs from its default.
 fn note_without_effect(values: &Values, notes: &mut Vec<Note>) {
     for flag in FLAGS.iter().filter(|flag| flag.support == Support::NoEffect) {
         let text = values.text(flag.name);
@@ -154,17 +149,18 @@ fn note_without_effect(values: &Values, notes: &mut Vec<Note>) {
             continue;
         }
         notes.push(Note {
-            // The other flags tune what cored does not have. Here, somebody waits for traces.
+            // Most of these tune something cored lacks, but a user who enables tracing expects
+            // traces.
             level: if flag.help == table::NO_TRACES { Level::Warn } else { Level::Info },
-            text: "flag changes nothing here",
+            text: "flag has no effect in cored",
             key: "flag",
             value: format!("--{}: {}", flag.name, flag.help),
         });
     }
 }
 
-/// The flags and variables that a configuration file replaces.
-fn next_to_file(values: &Values, environment: BTreeMap<String, String>) -> Vec<Ignored> {
+/// Returns the flags and variables that are ignored because of `--config-file`.
+fn overridden_by_file(values: &Values, environment: BTreeMap<String, String>) -> Vec<Ignored> {
     let flags = FLAGS.iter().filter(|flag| flag.name != "config-file" && values.is_set(flag.name));
     let flags = flags.map(|flag| (format!("--{}", flag.name), values.text(flag.name).to_owned()));
     let variables = environment.into_iter().filter(|(name, value)| {
@@ -176,7 +172,7 @@ fn next_to_file(values: &Values, environment: BTreeMap<String, String>) -> Vec<I
     flags.chain(variables).map(ignored).collect()
 }
 
-/// Reads the values of a configuration file. Returns what it has besides.
+/// Reads a configuration file into `values`. Returns the settings it ignored.
 fn configuration_file(
     path: String,
     values: &mut Values,
@@ -199,8 +195,8 @@ fn command_line(
     values: &mut Values,
     notes: &mut Vec<Note>,
 ) -> Result<(), Stop> {
-    let matches = command().try_get_matches_from(as_clap_reads(arguments, notes));
-    let matches = matches.map_err(|error| in_gos_words(&error))?;
+    let matches = command().try_get_matches_from(to_clap_arguments(arguments, notes));
+    let matches = matches.map_err(|error| to_go_error(&error))?;
     if matches.get_flag("help") {
         return Err(Stop::Print(help()));
     }
@@ -225,7 +221,8 @@ fn command_line(
     Ok(())
 }
 
-/// Converts the table to clap's form. All values are texts for clap, because Go's formats differ from clap's.
+/// Converts the flag table to a clap command. clap treats every value as a string, because Go's
+/// formats differ from its own.
 fn command() -> Command {
     let text = || ValueParser::string();
     let flags = FLAGS.iter().map(|flag| {
@@ -233,7 +230,7 @@ fn command() -> Command {
         let arg = arg.action(ArgAction::Set).allow_hyphen_values(true);
         match flag.form {
             Form::Bool => arg.num_args(0..=1).require_equals(true).default_missing_value("true"),
-            // Of any other flag, the last value wins.
+            // Feature gates accumulate. For any other flag, the last value wins.
             Form::Gates => arg.num_args(1).action(ArgAction::Append),
             _ => arg.num_args(1),
         }
@@ -250,9 +247,9 @@ fn command() -> Command {
         .arg(rest.value_parser(text()))
 }
 
-/// Converts arguments from Go's rules to clap's: Go also accepts flags with one dash, and the first argument that is
-/// not a flag ends the flags.
-fn as_clap_reads(
+/// Rewrites Go-style arguments for clap: Go accepts single-dash flags, and stops parsing at the
+/// first non-flag argument.
+fn to_clap_arguments(
     arguments: impl IntoIterator<Item = String>,
     notes: &mut Vec<Note>,
 ) -> Vec<String> {
@@ -261,7 +258,7 @@ fn as_clap_reads(
     while let Some(argument) = arguments.next() {
         let name = argument.strip_prefix("--").or(argument.strip_prefix('-'));
         let Some(name) = name.filter(|name| !name.is_empty()) else {
-            // Two dashes end the flags, for Go and for clap.
+            // `--` ends flag parsing in both Go and clap.
             read.push("--".to_owned());
             read.extend(Some(argument).filter(|argument| argument != "--"));
             break;
@@ -276,7 +273,7 @@ fn as_clap_reads(
             continue;
         }
         let flag = table::find(name);
-        // The current name, also if an older name was given.
+        // Map an older name to the current one.
         let name = flag.map_or(name, |flag| flag.name);
         read.push(value.map_or_else(|| format!("--{name}"), |value| format!("--{name}={value}")));
         if value.is_none() && flag.is_some_and(|flag| flag.form != Form::Bool) {
@@ -287,7 +284,7 @@ fn as_clap_reads(
     read
 }
 
-/// The arguments of a command line as they may be shown.
+/// Returns the arguments with secret values redacted.
 pub fn without_secrets(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut flag: Option<&Flag> = None;
     let shown = arguments.into_iter().map(|argument| {
@@ -310,7 +307,7 @@ pub fn without_secrets(arguments: impl IntoIterator<Item = String>) -> Vec<Strin
     shown.collect()
 }
 
-fn in_gos_words(error: &clap::Error) -> Stop {
+fn to_go_error(error: &clap::Error) -> Stop {
     let named = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(name)) => name.as_str(),
         _ => "",
@@ -329,8 +326,8 @@ fn usage(line: &str) -> Stop {
     Stop::Usage(format!("{line}\n{USAGE}"))
 }
 
-/// Reads the environment variables, and returns those without effect. `CORED_…` is read first and so has priority over
-/// `ETCD_…`, and both over the old names, which etcd ignores.
+/// Reads the environment variables and returns those that have no effect. `CORED_…` is read first
+/// and so overrides `ETCD_…`; both override the old names, which etcd ignores.
 fn variables(
     environment: BTreeMap<String, String>,
     values: &mut Values,

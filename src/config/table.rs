@@ -1,5 +1,5 @@
-//! The table of all flags, of etcd and of cored. Command line, environment, configuration file and `--help` use it;
-//! `check` reads the values.
+//! The table of all etcd and cored flags. It drives the command line, environment, configuration
+//! file and `--help`; `check` interprets the values.
 
 use super::flag::{FOLLOW_READS, etcd, follow, no_effect, own};
 pub use super::flag::{Flag, Form, Support, find};
@@ -13,26 +13,26 @@ const LOGGING: &str = "Logging";
 const FEATURES: &str = "Features";
 const UNSAFE: &str = "Unsafe";
 
-const FIXED: &str = "This cannot be configured here.";
-const NO_BBOLT: &str = "There is no bbolt; every write is on the disk before it is acknowledged.";
-const NOT_IN_BATCHES: &str = "History is removed in small steps between requests.";
-const NOT_TIMED: &str = "Requests are timed as a whole: --warning-unary-request-duration.";
-const GATE: &str = "A feature gate of etcd, by its name in etcd 3.5.";
+const FIXED: &str = "Not configurable in cored.";
+const NO_BBOLT: &str = "cored has no bbolt; every write is on disk before it is acknowledged.";
+const NOT_IN_BATCHES: &str = "History is compacted incrementally between requests.";
+const NOT_TIMED: &str = "Only whole requests are timed; see --warning-unary-request-duration.";
+const GATE: &str = "The etcd 3.5 name of a feature gate that has no effect.";
 pub(super) const NO_TRACES: &str =
     "No traces are exported; `coredctl slow` explains slow requests.";
-/// The same text as in etcd.
+/// etcd's default, verbatim.
 const LOG_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
-/// All flags except `--help` and `--version`. Those with a section are in the order of `--help`.
+/// All flags except `--help` and `--version`, in `--help` order.
 pub const FLAGS: &[Flag] = &[
     etcd(
         MEMBER,
         "config-file",
         "",
         Form::Text,
-        "Path to a file in YAML or JSON with the names of these flags as keys, as etcd reads it:\n\
-         durations are whole nanoseconds. All other flags and variables are ignored then.",
+        "Path to a YAML or JSON configuration file in etcd's format: keys are flag names, and durations\n\
+         are integer nanoseconds. If set, all other flags and environment variables are ignored.",
     ),
     etcd(MEMBER, "name", "default", Form::Text, "Name of this member."),
     etcd(MEMBER, "data-dir", "${name}.etcd", Form::Text, "Path to the data directory."),
@@ -41,38 +41,38 @@ pub const FLAGS: &[Flag] = &[
         "wal-dir",
         "",
         Form::Text,
-        "Path to the directory of the logs, for instance on another disk.\n\
-         Empty for 'member/wal' in the data directory.",
+        "Path to the WAL directory, for example on a dedicated disk.\n\
+         Defaults to 'member/wal' in the data directory.",
     ),
     etcd(
         MEMBER,
         "heartbeat-interval",
         "100",
         Form::Count,
-        "Milliseconds between heartbeats. cored always uses a tenth of the election timeout.",
+        "Heartbeat interval in milliseconds. cored always uses a tenth of the election timeout.",
     ),
     etcd(
         MEMBER,
         "election-timeout",
         "1000",
         Form::Count,
-        "Milliseconds without a heartbeat after which another member becomes leader; less than 1000 count\n\
-         as 1000. Increase it if messages between members take longer than about 50 ms. A leader whose\n\
-         process has ended is replaced at once.",
+        "Milliseconds without a heartbeat before a new leader is elected. Values below 1000 are treated\n\
+         as 1000. Increase it if the latency between members exceeds about 50 ms. A leader whose\n\
+         process has exited is replaced immediately.",
     ),
     etcd(
         MEMBER,
         "listen-peer-urls",
         "http://localhost:2380",
         Form::Urls,
-        "URLs to listen on for other members.",
+        "URLs to listen on for peer traffic.",
     ),
     etcd(
         MEMBER,
         "listen-client-urls",
         "http://localhost:2379",
         Form::Urls,
-        "URLs to listen on for clients: gRPC, JSON, health and metrics.",
+        "URLs to listen on for client traffic: gRPC, JSON, health and metrics.",
     ),
     etcd(
         MEMBER,
@@ -86,59 +86,59 @@ pub const FLAGS: &[Flag] = &[
         "quota-backend-bytes",
         "0",
         Form::Number,
-        "Bytes that keys, values and their history may take before the alarm NOSPACE is raised and\n\
-         writes are refused; 0 for 2 GiB, negative for no limit.",
+        "Maximum size in bytes of keys, values and their history. Beyond it, the NOSPACE alarm is raised\n\
+         and writes are rejected. 0 means 2 GiB; a negative value disables the quota.",
     ),
     etcd(
         MEMBER,
         "auto-compaction-mode",
         "periodic",
         Form::Text,
-        "What --auto-compaction-retention counts: 'periodic' for time, 'revision' for revisions.",
+        "Unit of --auto-compaction-retention: 'periodic' for time, 'revision' for revisions.",
     ),
     etcd(
         MEMBER,
         "auto-compaction-retention",
         "0",
         Form::Text,
-        "How much history is kept: a time ('30m', '24h', or a number of hours), or a number of\n\
+        "How much history to keep: a duration ('30m', '24h', or a number of hours), or a number of\n\
          revisions. 0 disables automatic compaction.",
     ),
-    etcd(MEMBER, "max-txn-ops", "128", Form::Count, "Most operations that a transaction may have."),
+    etcd(MEMBER, "max-txn-ops", "128", Form::Count, "Maximum operations in a transaction."),
     etcd(
         MEMBER,
         "max-request-bytes",
         "1572864",
         Form::Count,
-        "Largest size of a client's request, in bytes.",
+        "Maximum size of a client request, in bytes.",
     ),
     etcd(
         MEMBER,
         "max-concurrent-streams",
         "4294967295",
         Form::Count,
-        "Largest number of open streams on one connection (0 for no limit).",
+        "Maximum concurrent streams per client connection (0 for no limit).",
     ),
     etcd(
         MEMBER,
         "grpc-keepalive-min-time",
         "5s",
         Form::Duration,
-        "Shortest time between two pings of a client. Without open calls it is two hours. A client that pings more often loses its connection.",
+        "Minimum interval between client pings (two hours with no open calls). Clients that ping more often are disconnected.",
     ),
     etcd(
         MEMBER,
         "grpc-keepalive-interval",
         "2h",
         Form::Duration,
-        "Time between pings to a client (0 for none).",
+        "Interval between server-to-client pings (0 to disable).",
     ),
     etcd(
         MEMBER,
         "grpc-keepalive-timeout",
         "20s",
         Form::Duration,
-        "Time after which a client that does not answer a ping is disconnected (0 for never).",
+        "How long to wait for a ping response before disconnecting the client (0 to disable).",
     ),
     etcd(MEMBER, "socket-reuse-port", "false", Form::Bool, "Set SO_REUSEPORT on all listeners."),
     etcd(MEMBER, "enable-grpc-gateway", "true", Form::Bool, "Serve the JSON API under /v3/."),
@@ -147,120 +147,120 @@ pub const FLAGS: &[Flag] = &[
         "initial-advertise-peer-urls",
         "http://localhost:2380",
         Form::Urls,
-        "URLs at which other members reach this one. The member's ID is computed from them.",
+        "Peer URLs to advertise to the other members. The member ID is derived from them.",
     ),
     etcd(
         CLUSTERING,
         "initial-cluster",
         "",
         Form::Text,
-        "The members of a new cluster, as 'name=url,…': their names and their\n\
-         --initial-advertise-peer-urls. Empty for a single member. Used only at the first start.",
+        "Initial membership of a new cluster, as 'name=url,…' with each member's\n\
+         --initial-advertise-peer-urls. Empty for a single member. Used only on first startup.",
     ),
     etcd(
         CLUSTERING,
         "initial-cluster-state",
         "new",
         Form::OneOf(&["new", "existing"]),
-        "Whether this member starts a new cluster: 'new' or 'existing'.",
+        "'new' to bootstrap a cluster, or 'existing' to join one.",
     ),
     etcd(
         CLUSTERING,
         "initial-cluster-token",
         "etcd-cluster",
         Form::Text,
-        "Gives clusters with the same URLs different IDs.",
+        "Token that gives clusters with identical URLs distinct IDs.",
     ),
     etcd(
         CLUSTERING,
         "discovery-srv",
         "",
         Form::Text,
-        "Domain whose SRV records _etcd-server-ssl._tcp and _etcd-server._tcp name the members of a new\n\
-         cluster, instead of --initial-cluster.",
+        "Domain whose SRV records _etcd-server-ssl._tcp and _etcd-server._tcp list the members of a new\n\
+         cluster. An alternative to --initial-cluster.",
     ),
     etcd(
         CLUSTERING,
         "discovery-srv-name",
         "",
         Form::Text,
-        "Ending of the names of these records: _etcd-server-NAME._tcp.",
+        "Suffix for the SRV record names: _etcd-server-NAME._tcp.",
     ),
     etcd(
         CLUSTERING,
         "discovery-endpoints",
         "",
         Form::List,
-        "Members of another cluster, the discovery service, where those of a new cluster find each other.\n\
-         It needs --discovery-token.",
+        "Endpoints of the discovery service: another cluster through which new members find each other.\n\
+         Requires --discovery-token.",
     ),
-    etcd(CLUSTERING, "discovery-token", "", Form::Text, "Name of the new cluster there."),
-    etcd(CLUSTERING, "discovery-dial-timeout", "2s", Form::Duration, "Time to connect there."),
-    etcd(CLUSTERING, "discovery-request-timeout", "5s", Form::Duration, "Time for a request."),
-    etcd(CLUSTERING, "discovery-keepalive-time", "2s", Form::Duration, "Time between pings."),
-    etcd(CLUSTERING, "discovery-keepalive-timeout", "6s", Form::Duration, "Time to answer one."),
+    etcd(CLUSTERING, "discovery-token", "", Form::Text, "Discovery name of the new cluster."),
+    etcd(CLUSTERING, "discovery-dial-timeout", "2s", Form::Duration, "Discovery dial timeout."),
+    etcd(CLUSTERING, "discovery-request-timeout", "5s", Form::Duration, "Discovery call timeout."),
+    etcd(CLUSTERING, "discovery-keepalive-time", "2s", Form::Duration, "Discovery ping interval."),
+    etcd(CLUSTERING, "discovery-keepalive-timeout", "6s", Form::Duration, "Timeout for each ping."),
     etcd(
         CLUSTERING,
         "discovery-insecure-transport",
         "true",
         Form::Bool,
-        "If false, --discovery-endpoints without http:// or https:// are reached over TLS.",
+        "If false, --discovery-endpoints without http:// or https:// use TLS.",
     ),
     etcd(
         CLUSTERING,
         "discovery-insecure-skip-tls-verify",
         "false",
         Form::Bool,
-        "Do not verify the certificate of the discovery service.",
+        "Do not verify the discovery service's certificate.",
     ),
-    etcd(CLUSTERING, "discovery-cert", "", Form::Text, "Path to a certificate for the service."),
+    etcd(CLUSTERING, "discovery-cert", "", Form::Text, "Path to the discovery client certificate."),
     etcd(CLUSTERING, "discovery-key", "", Form::Text, "Path to the key of --discovery-cert."),
-    etcd(CLUSTERING, "discovery-cacert", "", Form::Text, "Path to the CA certificates for it."),
-    etcd(CLUSTERING, "discovery-user", "", Form::Text, "Its user, as NAME or NAME:PASSWORD."),
-    etcd(CLUSTERING, "discovery-password", "", Form::Text, "Password of --discovery-user."),
-    follow("follow", "Endpoints of a cluster that a new one follows until it takes over."),
-    follow("follow-cacert", "Path to the CA certificates for it."),
-    follow("follow-cert", "Path to a certificate for it."),
+    etcd(CLUSTERING, "discovery-cacert", "", Form::Text, "Path to the discovery CA bundle."),
+    etcd(CLUSTERING, "discovery-user", "", Form::Text, "Discovery user, as NAME[:PASSWORD]."),
+    etcd(CLUSTERING, "discovery-password", "", Form::Text, "Password for --discovery-user."),
+    follow("follow", "Endpoints of a source cluster to replicate as a standby until takeover."),
+    follow("follow-cacert", "Path to the CA bundle for verifying the source."),
+    follow("follow-cert", "Path to the client certificate for the source."),
     follow("follow-key", "Path to the key of --follow-cert."),
-    follow("follow-user", "Its user with the role root, as NAME or NAME:PASSWORD."),
-    follow("follow-password", "Password of --follow-user."),
+    follow("follow-user", "User on the source with the root role, as NAME[:PASSWORD]."),
+    follow("follow-password", "Password for --follow-user."),
     FOLLOW_READS,
     etcd(
         CLUSTERING,
         "advertise-client-urls",
         "http://localhost:2379",
         Form::Urls,
-        "URLs that are published to clients. Required when --listen-client-urls is given.",
+        "URLs to advertise to clients. Required when --listen-client-urls is set.",
     ),
-    etcd(SECURITY, "cert-file", "", Form::Text, "Path to the server's certificate for clients."),
+    etcd(SECURITY, "cert-file", "", Form::Text, "Path to the certificate served to clients."),
     etcd(SECURITY, "key-file", "", Form::Text, "Path to the key of --cert-file."),
     etcd(
         SECURITY,
         "client-cert-auth",
         "false",
         Form::Bool,
-        "Require a certificate from clients. Its common name is the name of the user.",
+        "Require a client certificate. Its common name is used as the user name.",
     ),
     etcd(
         SECURITY,
         "trusted-ca-file",
         "",
         Form::Text,
-        "Path to the CA certificates for clients. Clients need a certificate then.",
+        "Path to the CA bundle for verifying clients. If set, clients must present a certificate.",
     ),
     etcd(
         SECURITY,
         "client-crl-file",
         "",
         Form::Text,
-        "Path to the list of revoked certificates of clients.",
+        "Path to the revocation list for client certificates.",
     ),
     etcd(
         SECURITY,
         "client-cert-allowed-hostname",
         "",
         Form::List,
-        "The certificate of a client must be valid for one of these hosts. Empty for all.",
+        "Client certificates must be valid for one of these hosts. Empty allows all.",
     ),
     etcd(
         SECURITY,
@@ -275,51 +275,51 @@ pub const FLAGS: &[Flag] = &[
         "auto-tls",
         "false",
         Form::Bool,
-        "Make a self-signed certificate for clients at the first start.",
+        "Generate a self-signed certificate for client connections on first startup.",
     ),
     etcd(
         SECURITY,
         "peer-cert-file",
         "",
         Form::Text,
-        "Path to the certificate that other members are shown. It counts for https:// URLs.",
+        "Path to the certificate presented to peers. Applies to https:// URLs.",
     ),
     etcd(SECURITY, "peer-key-file", "", Form::Text, "Path to the key of --peer-cert-file."),
-    etcd(SECURITY, "peer-client-cert-auth", "false", Form::Bool, "Members need a certificate."),
+    etcd(SECURITY, "peer-client-cert-auth", "false", Form::Bool, "Require peer certificates."),
     etcd(
         SECURITY,
         "peer-trusted-ca-file",
         "",
         Form::Text,
-        "Path to the CA certificates for members.",
+        "Path to the CA bundle for verifying peers.",
     ),
     etcd(
         SECURITY,
         "peer-crl-file",
         "",
         Form::Text,
-        "Path to the list of revoked certificates of members.",
+        "Path to the revocation list for peer certificates.",
     ),
     etcd(
         SECURITY,
         "peer-cert-allowed-cn",
         "",
         Form::List,
-        "The certificate of a member must have one of these common names. Empty for all.",
+        "Peer certificates must have one of these common names. Empty allows all.",
     ),
     etcd(
         SECURITY,
         "peer-cert-allowed-hostname",
         "",
         Form::List,
-        "The certificate of a member must be valid for one of these hosts. Empty for all.",
+        "Peer certificates must be valid for one of these hosts. Empty allows all.",
     ),
     etcd(
         SECURITY,
         "peer-client-cert-file",
         "",
         Form::Text,
-        "Path to the certificate for connections to other members. Empty for --peer-cert-file.",
+        "Path to the certificate for outgoing peer connections. Defaults to --peer-cert-file.",
     ),
     etcd(
         SECURITY,
@@ -333,51 +333,51 @@ pub const FLAGS: &[Flag] = &[
         "peer-auto-tls",
         "false",
         Form::Bool,
-        "Make a self-signed certificate for other members at the first start.",
+        "Generate a self-signed certificate for peer connections on first startup.",
     ),
     etcd(
         SECURITY,
         "peer-skip-client-san-verification",
         "false",
         Form::Bool,
-        "A member may connect from an address that its certificate does not name.",
+        "Allow a peer to connect from an address that is not in its certificate.",
     ),
     etcd(
         SECURITY,
         "self-signed-cert-validity",
         "1",
         Form::Count,
-        "Years for which the certificates of --auto-tls and --peer-auto-tls are valid.",
+        "Validity in years of the certificates generated by --auto-tls and --peer-auto-tls.",
     ),
     etcd(
         SECURITY,
         "cipher-suites",
         "",
         Form::List,
-        "Cipher suites for TLS 1.2, by their names in Go. Empty for all that are secure.",
+        "Allowed TLS 1.2 cipher suites, by their Go names. Empty allows all secure suites.",
     ),
     etcd(
         SECURITY,
         "cors",
         "*",
         Form::Origins,
-        "Origins of web pages that may read answers of the JSON gateway and of HTTP pages, as URLs with a port.",
+        "CORS origins allowed to use the JSON gateway and HTTP endpoints, as URLs with a port.",
     ),
     etcd(
         SECURITY,
         "host-whitelist",
         "*",
         Form::Text,
-        "Names and addresses by which clients may call the JSON gateway and HTTP pages, separated by commas.\n\
-         Not for gRPC and TLS. It protects users of browsers from pages whose names point to this member.",
+        "Comma-separated host names and addresses accepted by the JSON gateway and HTTP endpoints.\n\
+         Protects against DNS rebinding. Does not apply to gRPC or TLS connections.",
     ),
-    etcd(SECURITY, "tls-min-version", "TLS1.2", Form::Text, "Lowest version: TLS1.2 or TLS1.3."),
+    etcd(SECURITY, "tls-min-version", "TLS1.2", Form::Text, "Minimum version: TLS1.2 or TLS1.3."),
     etcd(
         SECURITY,
         "tls-max-version",
         "",
         Form::Text,
-        "The highest version: TLS1.2 or TLS1.3. Empty for no limit.",
+        "Maximum version: TLS1.2 or TLS1.3. Empty for no limit.",
     ),
     etcd(
         MONITORING,
@@ -391,15 +391,15 @@ pub const FLAGS: &[Flag] = &[
         "metrics",
         "basic",
         Form::Text,
-        "Content of /metrics: 'basic', or 'extensive' with the durations of calls.",
+        "Level of detail of /metrics: 'basic', or 'extensive' to include call durations.",
     ),
     etcd(
         AUTH,
         "auth-token",
         "simple",
         Form::Text,
-        "The tokens that clients get when they log in: 'simple' for random ones that this member stores, or\n\
-         'jwt,sign-method=ES256,pub-key=FILE,priv-key=FILE,ttl=5m' for signed ones. Methods: RS, PS, ES and\n\
+        "Type of auth token: 'simple' for random tokens stored on this member, or\n\
+         'jwt,sign-method=ES256,pub-key=FILE,priv-key=FILE,ttl=5m' for signed tokens. Methods: RS, PS, ES and\n\
          HS with 256, 384 or 512, and EdDSA.",
     ),
     etcd(
@@ -407,144 +407,144 @@ pub const FLAGS: &[Flag] = &[
         "auth-token-ttl",
         "300",
         Form::Count,
-        "Seconds without use after which a simple token expires.",
+        "Idle time in seconds after which a simple token expires.",
     ),
     etcd(
         AUTH,
         "bcrypt-cost",
         "10",
         Form::Count,
-        "Cost of hashing a password, from 4 to 31. Each step doubles the time of a login.",
+        "bcrypt cost for password hashes, from 4 to 31. Each step doubles the time to authenticate.",
     ),
-    etcd(LOGGING, "logger", "zap", Form::Text, "Only 'zap'."),
+    etcd(LOGGING, "logger", "zap", Form::Text, "Only 'zap' is supported."),
     etcd(
         LOGGING,
         "log-outputs",
         "default",
         Form::List,
-        "Where to log: 'stderr' (also as 'default'), 'stdout', or paths of files.",
+        "Where to log: 'stderr' (alias 'default'), 'stdout', or file paths.",
     ),
     etcd(
         LOGGING,
         "log-level",
         "info",
         Form::Text,
-        "The lowest level to log: debug, info, warn, error, panic or fatal.",
+        "Minimum log level: debug, info, warn, error, panic or fatal.",
     ),
-    etcd(LOGGING, "log-format", "json", Form::Text, "Format of the lines: 'json' or 'console'."),
+    etcd(LOGGING, "log-format", "json", Form::Text, "Log format: 'json' or 'console'."),
     etcd(LOGGING, "enable-log-rotation", "false", Form::Bool, "Rotate the file in --log-outputs."),
     etcd(
         LOGGING,
         "log-rotation-config-json",
         LOG_ROTATION,
         Form::Text,
-        "A file is rotated at maxsize MiB. Rotated files are kept for maxage days, and at most maxbackups\n\
-         of them (0 for no limit). Their names have the time in UTC unless localtime; compress uses gzip.",
+        "The log is rotated at maxsize MiB. At most maxbackups rotated files are kept, for maxage days\n\
+         (0 for no limit). File names use UTC unless localtime is set; compress enables gzip.",
     ),
     etcd(
         FEATURES,
         "watch-progress-notify-interval",
         "10m",
         Form::Duration,
-        "Time between progress notifications to watchers that have requested them.",
+        "Interval between progress notifications, for watchers that request them.",
     ),
     etcd(
         FEATURES,
         "warning-unary-request-duration",
         "300ms",
         Form::Duration,
-        "A request that takes longer is logged, at most ten for each core and second.",
+        "Log requests that take longer than this, at most ten per core per second.",
     ),
     etcd(
         FEATURES,
         "enable-pprof",
         "false",
         Form::Bool,
-        "Offer CPU profiles at /debug/pprof/profile, for 'go tool pprof'.",
+        "Serve CPU profiles at /debug/pprof/profile, for 'go tool pprof'.",
     ),
     etcd(
         FEATURES,
         "corrupt-check-time",
         "0s",
         Form::Duration,
-        "Time between two comparisons of the data of all members, which the leader makes. 0 for none.",
+        "Interval at which the leader compares the data of all members (0 to disable).",
     ),
     etcd(
         FEATURES,
         "compact-hash-check-time",
         "1m",
         Form::Duration,
-        "Time between two checks whether the history was compacted. If it was, the leader compares the\n\
-         data of all members at that revision, with less than 1 % of a core. The feature gate\n\
-         CompactHashCheck=false turns that off.",
+        "Interval between checks for a new compaction. After one, the leader compares the\n\
+         data of all members at that revision, using less than 1% of a core. The feature gate\n\
+         CompactHashCheck=false disables this.",
     ),
     etcd(
         FEATURES,
         "feature-gates",
         "",
         Form::Gates,
-        "Features of etcd to turn on or off: 'Name=true,Other=false'. These have an effect:\n\
-         CompactHashCheck, see above; InitialCorruptCheck: a member of a cluster compares its data with\n\
-         the others before it accepts clients, and ends if there is a difference; AllAlpha: both.",
+        "etcd feature gates, as 'Name=true,Other=false'. Only these have an effect: CompactHashCheck\n\
+         (see --compact-hash-check-time), InitialCorruptCheck (a member compares its data with its\n\
+         peers before serving clients, and exits on a mismatch), and AllAlpha (both).",
     ),
     etcd(
         FEATURES,
         "experimental-initial-corrupt-check",
         "false",
         Form::Bool,
-        "The older name of the feature gate InitialCorruptCheck.",
+        "Former name of the InitialCorruptCheck feature gate.",
     ),
     etcd(
         FEATURES,
         "experimental-compact-hash-check-enabled",
         "true",
         Form::Bool,
-        "The older name of the feature gate CompactHashCheck.",
+        "Former name of the CompactHashCheck feature gate.",
     ),
     etcd(
         UNSAFE,
         "force-new-cluster",
         "false",
         Form::Bool,
-        "Go on without all other members, with the data of this one. Only if the cluster has lost its\n\
-         majority for good. Leave the flag out after that: each start with it removes the others again.",
+        "Remove all other members and continue with this member's data. Use only after a permanent loss\n\
+         of quorum. Unset it afterwards: every restart with this flag removes the other members again.",
     ),
     own(
         "cores",
         "0",
         Form::Count,
-        "Number of cores to use, each with a thread and a log; 0 for all that this process may use. Only\n\
-         with all of them is each thread pinned to its CPU.",
+        "Number of cores to use, each with its own thread and WAL; 0 for all available CPUs. Threads\n\
+         are pinned to CPUs only when all of them are used.",
     ),
     own(
         "lanes",
         "0",
         Form::Count,
-        "Number of Raft groups that share the keys. It cannot change after the first start. 0 for the\n\
-         default: a new single member gets one for each core, at most 16, a new cluster 8.",
+        "Number of Raft groups that the key space is divided among. Fixed after first startup. 0 for the\n\
+         default: one per core (at most 16) for a single member, and 8 for a cluster.",
     ),
     own(
         "checkpoint-wal-bytes",
         "268435456",
         Form::Count,
-        "A checkpoint is made after this many bytes of log, or when new data needs an eighth of the\n\
-         memory. Without the flag, the limit is lower for a small store and higher for a large one.",
+        "Write a checkpoint after this many bytes of WAL, or when new data occupies an eighth of\n\
+         memory. If unset, the limit is lower for a small store and higher for a large one.",
     ),
     own(
         "io",
         "auto",
         Form::OneOf(&["auto", "uring", "threads", "epoll+uring"]),
-        "I/O for sockets and logs: 'uring' for io_uring, 'threads' for epoll and threads that write the\n\
-         logs, 'auto' for io_uring if the machine allows it. ('epoll+uring', epoll for sockets and\n\
-         io_uring for the logs, is for measurements.)",
+        "I/O backend for sockets and the WAL: 'uring' for io_uring, 'threads' for epoll with WAL writer\n\
+         threads, 'auto' for io_uring where available. ('epoll+uring', with epoll for sockets and\n\
+         io_uring for the WAL, is meant for benchmarks.)",
     ),
     own(
         "spin",
         "0s",
         Form::Duration,
-        "Time that an idle core polls for work before it sleeps. If no other process uses the CPUs, 50us\n\
-         makes requests that involve several cores faster, but uses more CPU. If the CPUs are shared,\n\
-         requests become slower. Only with io_uring.",
+        "How long an idle core polls for work before sleeping. On dedicated CPUs, 50us speeds up\n\
+         requests that involve several cores, at the cost of more CPU time. On shared CPUs,\n\
+         it slows requests down. Requires io_uring.",
     ),
     no_effect("initial-election-tick-advance", "true", Form::Bool, FIXED),
     no_effect("strict-reconfig-check", "true", Form::Bool, FIXED),
@@ -558,10 +558,10 @@ pub const FLAGS: &[Flag] = &[
         "snapshot-count",
         "10000",
         Form::Count,
-        "Checkpoints depend on the size of the log: --checkpoint-wal-bytes.",
+        "Checkpoints are triggered by WAL size; see --checkpoint-wal-bytes.",
     ),
     no_effect("max-snapshots", "5", Form::Count, "Checkpoints are removed as soon as possible."),
-    no_effect("max-wals", "5", Form::Count, "Logs are removed as soon as possible."),
+    no_effect("max-wals", "5", Form::Count, "WAL files are removed as soon as possible."),
     no_effect(
         "unsafe-no-fsync",
         "false",
@@ -574,14 +574,9 @@ pub const FLAGS: &[Flag] = &[
     no_effect("bootstrap-defrag-threshold-megabytes", "0", Form::Count, NO_BBOLT),
     no_effect("compaction-batch-limit", "1000", Form::Number, NOT_IN_BATCHES),
     no_effect("compaction-sleep-interval", "10ms", Form::Duration, NOT_IN_BATCHES),
-    no_effect(
-        "memory-mlock",
-        "false",
-        Form::Bool,
-        "The kernel decides which pages stay in memory.",
-    ),
+    no_effect("memory-mlock", "false", Form::Bool, "The kernel decides which pages stay resident."),
     no_effect("discovery-fallback", "exit", Form::OneOf(&["exit", "proxy"]), "There is no proxy."),
-    no_effect("socket-reuse-address", "false", Form::Bool, "It is always on."),
+    no_effect("socket-reuse-address", "false", Form::Bool, "Always enabled."),
     no_effect("warning-apply-duration", "100ms", Form::Duration, NOT_TIMED),
     no_effect(
         "v2-deprecation",
@@ -593,7 +588,7 @@ pub const FLAGS: &[Flag] = &[
         "experimental-wait-cluster-ready-timeout",
         "5s",
         Form::Duration,
-        "Clients can connect at once; their requests wait for the cluster.",
+        "Clients can connect immediately; their requests wait for the cluster.",
     ),
     no_effect("experimental-enable-lease-checkpoint", "false", Form::Bool, GATE),
     no_effect("experimental-enable-lease-checkpoint-persist", "false", Form::Bool, GATE),

@@ -1,4 +1,4 @@
-//! Command lines, environments and the configurations that they make.
+//! Tests for parsing command lines and environment variables.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn invalid(arguments: &[&str]) -> String {
     }
 }
 
-/// The first line of the error for a wrong command line.
+/// Returns the first line of the usage error for an invalid command line.
 fn usage(arguments: &[&str]) -> String {
     match with(arguments, &[]) {
         Err(Stop::Usage(text)) => {
@@ -43,7 +43,7 @@ fn usage(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn the_defaults_are_etcds() {
+fn defaults_match_etcd() {
     let config = config(&[]);
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir, PathBuf::from("default.etcd"));
@@ -78,7 +78,7 @@ fn zero_has_etcds_meaning() {
 }
 
 #[test]
-fn flags_may_be_written_in_each_of_gos_ways() {
+fn every_go_flag_syntax_is_accepted() {
     for arguments in [
         &["--name", "a"][..],
         &["-name", "a"],
@@ -97,7 +97,7 @@ fn flags_may_be_written_in_each_of_gos_ways() {
 }
 
 #[test]
-fn wrong_command_lines_are_answered_in_gos_words() {
+fn usage_errors_match_go() {
     assert_eq!(usage(&["--nope"]), "flag provided but not defined: -nope");
     assert_eq!(usage(&["-nope=3"]), "flag provided but not defined: -nope");
     assert_eq!(usage(&["-x"]), "flag provided but not defined: -x");
@@ -130,14 +130,14 @@ fn wrong_command_lines_are_answered_in_gos_words() {
 }
 
 #[test]
-fn what_is_no_flag_is_named() {
+fn stray_arguments_are_reported() {
     assert_eq!(invalid(&["foo"]), "\"foo\" is not a valid flag");
     assert_eq!(invalid(&["--pre-vote", "false"]), "\"false\" is not a valid flag");
     assert_eq!(invalid(&["--name", "a", "foo", "--nope"]), "\"foo\" is not a valid flag");
 }
 
 #[test]
-fn values_that_do_not_fit_together_are_refused_in_etcds_words() {
+fn invalid_values_are_rejected_with_etcds_messages() {
     assert_eq!(
         invalid(&["--election-timeout", "200"]),
         "--election-timeout[200ms] should be at least as 5 times as --heartbeat-interval[100ms]"
@@ -174,7 +174,7 @@ fn values_that_do_not_fit_together_are_refused_in_etcds_words() {
 }
 
 #[test]
-fn a_flag_wins_over_the_environment_and_our_variable_over_etcds() {
+fn flags_override_cored_variables_which_override_etcd_variables() {
     let both = [("ETCD_NAME", "etcd"), ("CORED_NAME", "cored")];
     let name = |arguments: &[&str], environment: &[(&str, &str)]| {
         with(arguments, environment).expect("valid").0.name
@@ -182,11 +182,11 @@ fn a_flag_wins_over_the_environment_and_our_variable_over_etcds() {
     assert_eq!(name(&[], &both[..1]), "etcd");
     assert_eq!(name(&[], &both), "cored");
     assert_eq!(name(&["--name", "flag"], &both), "flag");
-    assert_eq!(name(&[], &[("ETCD_NAME", "")]), "default", "empty is not given");
+    assert_eq!(name(&[], &[("ETCD_NAME", "")]), "default", "empty means unset");
 }
 
 #[test]
-fn odd_variables_only_warn() {
+fn unknown_variables_only_warn() {
     let environment = [
         ("ETCD_FOO", "bar"),
         ("ETCD_CORES", "2"),
@@ -206,28 +206,28 @@ fn odd_variables_only_warn() {
 }
 
 #[test]
-fn secrets_are_in_no_message() {
-    const MARK: &str = "77001";
+fn secrets_never_appear_in_messages() {
+    const SECRET: &str = "77001";
     for flag in flag::SECRETS {
-        let (long, short) = (format!("--{flag}"), format!("-{flag}={MARK}"));
+        let (long, short) = (format!("--{flag}"), format!("-{flag}={SECRET}"));
         let variable = format!("ETCD_{}", flag.replace('-', "_").to_uppercase());
         let endpoint = ["--discovery-endpoints=http://h:1", "--discovery-token=t"];
-        let value = format!("ann:{MARK}");
+        let value = format!("ann:{SECRET}");
         let flags = [&endpoint[..], &[&*long, &*value, "--name=n"]].concat();
-        let environment = [(&*variable, &*value), ("ETCD_ROOT_PASSWORD", MARK)];
+        let environment = [(&*variable, &*value), ("ETCD_ROOT_PASSWORD", SECRET)];
         for (flags, environment) in
             [(&flags[..], &environment[1..]), (&endpoint[..], &environment[..])]
         {
             let (config, notes) = with(flags, environment).expect("valid");
-            assert!(!format!("{config:?} {notes:?}").contains(MARK), "{config:?} {notes:?}");
+            assert!(!format!("{config:?} {notes:?}").contains(SECRET), "{config:?} {notes:?}");
         }
         let wrong = [&flags[..], &["--election-timeout=x"]].concat();
-        assert!(!format!("{:?}", with(&wrong, &environment)).contains(MARK));
-        // A number is no text.
-        let refusal = file::refused(&format!("{flag}: {MARK}"));
-        assert!(refusal.contains(flag) && !refusal.contains(MARK), "{refusal}");
+        assert!(!format!("{:?}", with(&wrong, &environment)).contains(SECRET));
+        // A number where a string is expected.
+        let refusal = file::refused(&format!("{flag}: {SECRET}"));
+        assert!(refusal.contains(flag) && !refusal.contains(SECRET), "{refusal}");
 
-        let flags = ["cored", &*long, MARK, "--pre-vote", &*short, "--name", "n"];
+        let flags = ["cored", &*long, SECRET, "--pre-vote", &*short, "--name", "n"];
         let shown = without_secrets(flags.map(str::to_owned));
         let short = format!("-{flag}=…");
         assert_eq!(shown, ["cored", &*long, "…", "--pre-vote", &*short, "--name", "n"]);
@@ -235,7 +235,7 @@ fn secrets_are_in_no_message() {
 }
 
 #[test]
-fn a_variable_of_the_wrong_form_is_named() {
+fn a_malformed_variable_is_reported_by_name() {
     let stop = with(&[], &[("ETCD_HEARTBEAT_INTERVAL", "zz")]).expect_err("no number");
     let Stop::Invalid(error) = stop else { panic!("{stop:?}") };
     assert_eq!(error.to_string(), "invalid value \"zz\" for ETCD_HEARTBEAT_INTERVAL: parse error");
@@ -282,7 +282,7 @@ impl<const N: usize> Sorted for [String; N] {
 }
 
 #[test]
-fn durations_are_read_as_go_reads_them() {
+fn durations_are_parsed_as_in_go() {
     let spin = |text: &str| with(&["--spin", text], &[]).map(|(config, _)| config.spin);
     assert_eq!(spin("1h30m"), Ok(Duration::from_secs(5400)));
     assert_eq!(spin("1.5s"), Ok(Duration::from_millis(1500)));
@@ -295,7 +295,7 @@ fn durations_are_read_as_go_reads_them() {
 }
 
 #[test]
-fn integers_are_read_as_go_reads_them() {
+fn integers_are_parsed_as_in_go() {
     let ops = |text: &str| with(&["--max-txn-ops", text], &[]).map(|(it, _)| it.max_txn_ops);
     for (text, number) in
         [("0", 0), ("0x1F", 31), ("0o17", 15), ("017", 15), ("0b11", 3), ("1_000", 1000)]
@@ -308,7 +308,7 @@ fn integers_are_read_as_go_reads_them() {
 }
 
 #[test]
-fn outputs_of_the_log_are_named_once() {
+fn log_outputs_are_deduplicated() {
     let outputs = |list: &str| config(&["--log-outputs", list]).log.outputs;
     assert_eq!(outputs("default"), ["stderr"]);
     assert_eq!(outputs("stdout,default,stderr,/a/b"), ["stdout", "stderr", "/a/b"]);
@@ -338,7 +338,7 @@ fn rotation_needs_one_file_and_valid_json() {
 }
 
 #[test]
-fn help_and_version_are_printed_instead() {
+fn help_and_version_print_without_starting() {
     for arguments in [["--help"], ["-h"], ["-help"]] {
         let Err(Stop::Print(text)) = with(&arguments, &[]) else { panic!("{arguments:?}") };
         for flag in table::FLAGS {
@@ -352,18 +352,18 @@ fn help_and_version_are_printed_instead() {
 }
 
 #[test]
-fn every_row_of_the_table_is_sound() {
+fn flags_have_unique_names_and_valid_defaults() {
     let mut names: Vec<_> = table::FLAGS.iter().map(|flag| flag.name).collect();
     names.sort_unstable();
     names.dedup();
-    assert_eq!(names.len(), table::FLAGS.len(), "a name twice");
+    assert_eq!(names.len(), table::FLAGS.len(), "duplicate flag name");
     for flag in table::FLAGS {
         assert_eq!(value::check(flag.form, flag.default), Ok(()), "default of {}", flag.name);
     }
 }
 
 #[test]
-fn history_is_kept_for_hours_times_or_revisions() {
+fn retention_accepts_hours_durations_or_revisions() {
     let kept = |arguments: &[&str]| config(arguments).auto_compaction;
     let retention = "--auto-compaction-retention";
     assert_eq!(kept(&[]), None);
@@ -389,7 +389,7 @@ fn history_is_kept_for_hours_times_or_revisions() {
 }
 
 #[test]
-fn the_log_says_what_quota_holds() {
+fn the_effective_quota_is_logged() {
     let noted = |bytes: &str| {
         let (config, notes) = with(&["--name=n", "--quota-backend-bytes", bytes], &[]).expect("ok");
         let notes = notes.into_iter().filter(|note| note.key == "quota-size-bytes");
@@ -407,7 +407,7 @@ fn the_log_says_what_quota_holds() {
 }
 
 #[test]
-fn there_is_one_way_to_find_the_members() {
+fn bootstrap_methods_are_mutually_exclusive() {
     let several = "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                    \"discovery-endpoints\" or \"discovery-srv\"";
     let service = ["--discovery-token=t", "--discovery-endpoints=a:1,b:2"];
@@ -427,7 +427,7 @@ fn there_is_one_way_to_find_the_members() {
 }
 
 #[test]
-fn lists_of_what_is_allowed_are_empty_for_all() {
+fn wildcard_allowlists_are_empty() {
     let allowed = |arguments: &[&str]| {
         let Config { cors, host_whitelist, .. } = config(arguments);
         (cors.join(" "), host_whitelist.join(" "))

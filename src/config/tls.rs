@@ -1,38 +1,39 @@
-//! The TLS flags, for clients and for the connections between members. Certificates are read elsewhere.
+//! Parses the TLS flags for client and peer connections. It does not read the certificates.
 
 use std::path::PathBuf;
 
 use super::check::{count, flag};
 use super::read::Values;
 
-/// The TLS settings for clients or for other members. The flags below are those for clients; the others have the prefix
-/// `peer-`.
+/// TLS settings for client or peer connections. The flags named below are the client ones; the peer
+/// flags are prefixed with `peer-`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
-    /// `--cert-file` and `--key-file`: the certificate of this member.
+    /// `--cert-file` and `--key-file`: this member's certificate.
     pub pair: Option<Pair>,
-    /// `--client-cert-file` and `--client-key-file`: another certificate, for connections that this member opens.
+    /// `--client-cert-file` and `--client-key-file`: a separate certificate for outgoing
+    /// connections.
     pub client_pair: Option<Pair>,
-    /// `--trusted-ca-file`: CA certificates for the other side.
+    /// `--trusted-ca-file`: the CAs that verify the other side.
     pub trusted_ca_file: Option<PathBuf>,
     /// `--client-crl-file`: revoked certificates.
     pub crl_file: Option<PathBuf>,
-    /// `--client-cert-auth`: the other side needs a certificate, whose common name identifies it.
+    /// `--client-cert-auth`: the other side must present a certificate, and is identified by its
+    /// common name.
     pub client_cert_auth: bool,
-    /// Which of the valid certificates are accepted.
     pub allowed: Allowed,
-    /// `--auto-tls`: without a `pair` the member makes a self-signed certificate.
+    /// `--auto-tls`: generate a self-signed certificate if `pair` is unset.
     pub auto: bool,
-    /// `--self-signed-cert-validity`: the validity of such a certificate.
+    /// `--self-signed-cert-validity`.
     pub auto_years: u64,
-    /// Whether a member must connect from an address that is in its certificate. Off for clients, and with
-    /// `--peer-skip-client-san-verification`.
+    /// Whether a peer must connect from an address listed in its certificate. Off for clients and
+    /// with `--peer-skip-client-san-verification`.
     pub check_address: bool,
     /// `--tls-min-version`.
     pub min: Version,
     /// `--tls-max-version`.
     pub max: Version,
-    /// `--cipher-suites`, in Go's names; empty for all.
+    /// `--cipher-suites`, by their Go names. Empty allows all.
     pub cipher_suites: Vec<String>,
 }
 
@@ -56,13 +57,13 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Whether the member has a certificate, or makes one.
+    /// Whether the member has a certificate or will generate one.
     #[must_use]
     pub fn has_certificate(&self) -> bool {
         self.pair.is_some() || self.auto
     }
 
-    /// Whether the other side must have a certificate.
+    /// Whether the other side must present a certificate.
     #[must_use]
     pub fn demands_certificate(&self) -> bool {
         self.trusted_ca_file.is_some() || self.client_cert_auth
@@ -74,84 +75,52 @@ impl Tls {
 pub struct Pair {
     /// The certificate, followed by intermediate certificates.
     pub cert_file: PathBuf,
-    /// The private key.
     pub key_file: PathBuf,
 }
 
-/// Which certificates are accepted.
+/// Which of the otherwise valid certificates are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Allowed {
-    /// All.
     All,
-    /// Those with one of these common names: `--peer-cert-allowed-cn`, or `allowed-cn` in the configuration file.
+    /// Those with one of these common names: `--peer-cert-allowed-cn`, or `allowed-cn` in the
+    /// configuration file.
     CommonNames(Vec<String>),
     /// Those that are valid for one of these hosts: `--client-cert-allowed-hostname`.
     Hostnames(Vec<String>),
 }
 
-/// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
-    /// 1.2.
     Tls12,
-    /// 1.3.
     Tls13,
 }
 
-/// Why the TLS flags are invalid. The texts are etcd's.
+/// Why the TLS flags are invalid. The texts match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A certificate without its key, or a key without its certificate.
     #[error("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
-    Pair {
-        /// The key's file.
-        key: String,
-        /// The certificate's file.
-        cert: String,
-    },
-    /// As [`Error::Pair`], for the certificate of connections that this member opens.
+    Pair { key: String, cert: String },
     #[error(
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: {cert}]"
     )]
-    ClientPair {
-        /// The key's file.
-        key: String,
-        /// The certificate's file.
-        cert: String,
-    },
-    /// Common names and host names cannot be combined.
+    ClientPair { key: String, cert: String },
     #[error(
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns={common}, hostnames={hosts})"
     )]
-    Allowed {
-        /// Common names.
-        common: String,
-        /// Names of hosts.
-        hosts: String,
-    },
-    /// Unknown version.
+    Allowed { common: String, hosts: String },
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
     Version(String),
-    /// The lowest version is above the highest.
     #[error("min version ({min}) is greater than max version ({max})")]
-    Versions {
-        /// `--tls-min-version`.
-        min: String,
-        /// `--tls-max-version`.
-        max: String,
-    },
-    /// The cipher suites of TLS 1.3 cannot be configured.
+    Versions { min: String, max: String },
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     SuitesOf13,
-    /// The validity is zero.
     #[error("selfSignedCertValidity is invalid,it should be greater than 0")]
     Validity,
-    /// Unknown cipher suite.
     #[error("unexpected TLS cipher suite {0:?}")]
     Suite(String),
 }
 
-/// Reads the flags that begin with `prefix`, which is empty or `peer-`.
+/// Reads the flags that start with `prefix`, which is empty or `peer-`.
 pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
     let text = |name: &str| values.text(&format!("{prefix}{name}")).to_owned();
     let path = |name: &str| Some(text(name)).filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -208,7 +177,7 @@ fn allowed(values: &Values, is_peer: bool) -> Result<Allowed, Error> {
         (false, true) => Ok(Allowed::CommonNames(common)),
         (true, false) => Ok(Allowed::Hostnames(hosts)),
         (false, false) => {
-            // Go's format.
+            // Format the lists as Go does.
             let [common, hosts] =
                 [common, hosts].map(|names| format!("{names:?}").replace(',', ""));
             Err(Error::Allowed { common, hosts })
@@ -225,7 +194,7 @@ fn version(text: &str, default: Version) -> Result<Version, Error> {
     }
 }
 
-/// The cipher suites that Go knows.
+/// The cipher suite names that Go accepts.
 const SUITES: &[&str] = &[
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",

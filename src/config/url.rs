@@ -1,14 +1,11 @@
-//! URLs of members: scheme, host and port, parsed as in etcd.
+//! Member URLs (scheme, host and port), parsed as in etcd.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// The protocol of a URL.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Scheme {
-    /// HTTP without TLS.
     Http,
-    /// HTTP with TLS.
     Https,
     /// A Unix socket without TLS.
     Unix,
@@ -16,19 +13,18 @@ pub enum Scheme {
     Unixs,
 }
 
-/// A URL without path.
+/// A URL without a path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Url {
-    /// The protocol.
     pub scheme: Scheme,
-    /// A name or an IP address, without the brackets of an IPv6 address. For Unix sockets the path.
+    /// A host name or IP address (IPv6 without brackets), or the path of a Unix socket.
     pub host: String,
-    /// The port; 0 for Unix sockets.
+    /// 0 for Unix sockets.
     pub port: u16,
 }
 
 impl Url {
-    /// URLs as they stand in a list of members, sorted; `None` if one is not valid.
+    /// Parses and sorts a member's URLs as stored in the membership. `None` if any is invalid.
     #[must_use]
     pub fn parse_all(texts: &[String]) -> Option<Vec<Url>> {
         let urls = texts.iter().map(|text| parse(text.trim()));
@@ -37,7 +33,7 @@ impl Url {
         Some(urls)
     }
 
-    /// Whether TLS is spoken there.
+    /// Whether the URL uses TLS.
     #[must_use]
     pub fn is_secure(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
@@ -55,7 +51,8 @@ impl Url {
         matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
     }
 
-    /// The address to listen on, if the host is an IP address or `localhost`, which is the IPv4 address, as in etcd.
+    /// The address to listen on, if the host is an IP address or `localhost`. As in etcd,
+    /// `localhost` means IPv4.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         let ip = match self.host.as_str() {
@@ -83,7 +80,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// Why a URL is invalid. The texts are etcd's.
+/// Why a URL is invalid. The texts match etcd's.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("parse {0:?}: first path segment in URL cannot contain colon")]
@@ -96,7 +93,7 @@ pub(super) enum Error {
     Path(String),
 }
 
-/// Parses URLs that are separated by commas, sorts them and removes duplicates, as etcd does. The list may be empty.
+/// Parses a possibly empty, comma-separated URL list, then sorts and deduplicates it as etcd does.
 pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, Error> {
     if text.is_empty() {
         return Ok(Vec::new());

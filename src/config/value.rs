@@ -1,4 +1,5 @@
-//! Parses the values of flags by Go's rules. Errors are the last part of the message, which names the flag first.
+//! Parses flag values by Go's rules. An error is the tail of a message; the caller prefixes the
+//! flag name.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ const PARSE_ERROR: &str = "parse error";
 /// Go's error for a number that is too large.
 const OUT_OF_RANGE: &str = "value out of range";
 
-/// Checks that `text` has this format.
+/// Validates the syntax of `text`.
 pub(super) fn check(form: Form, text: &str) -> Result<(), String> {
     match form {
         Form::Text | Form::List => Ok(()),
@@ -38,7 +39,7 @@ pub(super) fn boolean(text: &str) -> Result<bool, String> {
     go::parse_bool(text).map_err(|_| PARSE_ERROR.to_owned())
 }
 
-/// As Go's `ParseUint` with base 0: `0x1f`, `0o17` and `017`, `0b11`, `1_000`.
+/// Parses like Go's `ParseUint` with base 0: `0x1f`, `0o17`, `017`, `0b11`, `1_000`.
 pub(super) fn count(text: &str) -> Result<u64, String> {
     let text = text.strip_prefix('+').unwrap_or(text).to_lowercase();
     if text.split('_').any(str::is_empty) || text.contains('+') {
@@ -69,7 +70,7 @@ pub(super) fn number(text: &str) -> Result<i64, String> {
     i64::try_from(size).map_err(|_| OUT_OF_RANGE.to_owned())
 }
 
-/// A negative duration is returned as zero: etcd treats both as off, or as the default.
+/// A negative duration becomes zero, because etcd treats both alike (disabled, or the default).
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let parsed = match text.strip_prefix('-') {
         Some(size) => go::parse_duration(size).map(|_| Duration::ZERO),

@@ -1,13 +1,14 @@
 //! Parses YAML into the values that etcd sees. It knows nothing about flags.
 //!
-//! etcd reads YAML 1.1 with `go.yaml.in/yaml/v2` and converts it to JSON. That package and our parser are both ports of
-//! libyaml, so the syntax is the same. This module adds its rules for values:
+//! etcd reads YAML 1.1 with `go.yaml.in/yaml/v2` and converts it to JSON. That package and our
+//! parser are both ports of libyaml, so they accept the same syntax. This module adds the Go
+//! package's rules for values:
 //!
 //! ```text
 //! yes, On, n           booleans
 //! 010, 0b11, 1_000     integers
 //! 8.589934592e+09      an integer, because JSON prints it as one
-//! a key given twice    the last value wins
+//! a duplicate key      the last value wins
 //! <<: *a, <<: [*a, *b] merges maps; overrides the keys above it, and `a` overrides `b`
 //! ```
 
@@ -18,16 +19,17 @@ use libyaml_safer::{EventData as Event, Parser, ScalarStyle};
 
 use super::value;
 
-/// Maximum nesting of lists and maps, after aliases are expanded. Bounds every recursion over a [`Node`].
+/// Maximum nesting of lists and maps, after aliases are expanded. Bounds every recursion over a
+/// [`Node`].
 const DEPTH_MAX: usize = 64;
 
-/// Maximum memory for the expansions of all aliases. Nine lines of aliases can stand for a billion nodes.
+/// Memory limit for all alias expansions. Nine lines of aliases can expand to a billion nodes.
 const EXPANDED_BYTES_MAX: usize = 16 << 20;
 
-/// The prefix that `!!` stands for.
+/// The prefix that `!!` abbreviates.
 const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
-/// All documents of a file.
+/// All documents in a file.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
     pub documents: Vec<Node>,
@@ -45,7 +47,7 @@ impl Stream {
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub value: Value,
-    /// The ID of the node's anchor; 0 for none. A name can be used for several anchors.
+    /// The ID of the node's anchor, or 0. Names are not unique, so they cannot serve as IDs.
     anchor: usize,
 }
 
@@ -65,14 +67,12 @@ pub(super) enum Value {
 pub(super) struct Map {
     /// Sorted by key, which is the order in which etcd applies them.
     pub entries: BTreeMap<String, Node>,
-    /// Entries that were written in this map and lost to a later line. Overriding a merged entry is not among them.
+    /// Entries written in this map and overridden by a later line. Excludes overridden merged
+    /// entries.
     pub replaced: Vec<(String, Node)>,
 }
 
-/// Parses all documents in `text`.
-///
-/// # Errors
-/// The syntax is invalid, or the expanded documents are too large.
+/// Parses all documents in `text`. Fails on invalid syntax or excessive alias expansion.
 pub(super) fn parse(text: &str) -> Result<Stream, String> {
     // The parser panics if a block scalar or an escape reaches the end of its input.
     let text = if text.ends_with('\n') { text.to_owned() } else { format!("{text}\n") };
@@ -112,7 +112,7 @@ impl Loader<'_> {
         self.parser.parse().map(|event| event.data).map_err(|error| error.to_string())
     }
 
-    /// Reads the node that begins with `event`.
+    /// Reads the node that starts with `event`.
     fn node(&mut self, event: Event, depth: usize) -> Result<Node, String> {
         check_depth(depth)?;
         let (value, anchor) = match event {
@@ -184,7 +184,7 @@ fn check_depth(depth: usize) -> Result<(), String> {
     if depth > DEPTH_MAX { Err(format!("exceeded max depth of {DEPTH_MAX}")) } else { Ok(()) }
 }
 
-/// The approximate memory for a copy of `value`. Fails if it would be nested too deeply at `depth`.
+/// Estimates the memory for a copy of `value`. Fails if it would be nested too deeply at `depth`.
 fn size_bytes(value: &Value, depth: usize) -> Result<usize, String> {
     check_depth(depth)?;
     let child = |key: &str, node: &Node| Ok(key.len() + size_bytes(&node.value, depth + 1)?);
@@ -200,7 +200,8 @@ fn size_bytes(value: &Value, depth: usize) -> Result<usize, String> {
     Ok(size_of::<Node>() + content?)
 }
 
-/// The entries that `<<: node` stands for. Adds what its maps have lost to `replaced`.
+/// Returns the entries that `<<: node` merges in, and appends their overridden entries to
+/// `replaced`.
 fn merged(
     node: Node,
     replaced: &mut Vec<(String, Node)>,
@@ -230,7 +231,7 @@ fn key_text(key: Value) -> Result<String, String> {
     }
 }
 
-/// Errors leave out the text, which may be a password.
+/// Errors omit the text, which may be a password.
 fn scalar(text: String, style: ScalarStyle, tag: Option<String>) -> Result<Value, String> {
     let Some(tag) = tag else {
         return Ok(if style == ScalarStyle::Plain { plain(&text) } else { Value::Text(text) });
@@ -253,7 +254,7 @@ fn scalar(text: String, style: ScalarStyle, tag: Option<String>) -> Result<Value
     }
 }
 
-/// Resolves the type of a scalar without quotes.
+/// Resolves the type of an unquoted scalar.
 fn plain(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -277,7 +278,7 @@ fn number(text: &str) -> Option<Value> {
         return Some(Value::Integer(integer));
     }
     let float = digits.parse().ok().filter(|float: &f64| float.is_finite())?;
-    // Go's JSON encoder uses an exponent from 1e21 on.
+    // Go's JSON encoder switches to exponent notation at 1e21.
     let is_integer = float.fract() == 0.0 && float.abs() < 1e21;
     Some(if is_integer { Value::Integer(float as i128) } else { Value::Float(float) })
 }

@@ -1,4 +1,4 @@
-//! The list of flags in `docs/operations.md` is that of the table.
+//! Checks that the flag list in `docs/operations.md` matches the flag table.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -8,7 +8,7 @@ use crate::config::table::{FLAGS, Flag, Support};
 const BEGIN: &str = "<!-- flags: written by the test the_documentation_has_all_flags -->\n";
 const END: &str = "<!-- end of flags -->\n";
 
-/// The list of flags in Markdown.
+/// Renders the flag list as Markdown.
 fn flags() -> String {
     let mut text = String::new();
     let mut section = "";
@@ -51,5 +51,5 @@ fn the_documentation_has_all_flags() {
         std::fs::write(&path, format!("{before}{BEGIN}{flags}{END}{after}")).expect("written");
         return;
     }
-    panic!("the list of flags is old: run this test with CORED_WRITE_DOCS=1 to write the new one");
+    panic!("the flag list is out of date: run this test with CORED_WRITE_DOCS=1 to regenerate it");
 }

@@ -1,19 +1,19 @@
-//! Every flag of etcd is known, also by its name in older releases.
+//! Checks that every etcd flag is accepted, including its name in older releases.
 
 use super::*;
 use crate::config::table::Support;
 
-/// `etcd --help | grep -E '^  --' | sed 's/^  //'` of etcd 3.7.3: names with their defaults.
+/// Flag names and defaults from etcd 3.7.3: `etcd --help | grep -E '^  --' | sed 's/^  //'`.
 const HELP: &str = include_str!("etcd-3.7.3-flags.txt");
 
-/// Defaults that the help of etcd describes and does not write.
+/// Flags whose default etcd's help describes instead of stating literally.
 const DESCRIBED: &[&str] = &["max-concurrent-streams", "backend-batch-interval", "initial-cluster"];
 
-/// The help of etcd still has these flags of the v2 discovery, but etcd rejects them.
+/// v2 discovery flags that etcd's help still lists but etcd rejects.
 const REMOVED: &[&str] = &["discovery", "discovery-proxy"];
 
 #[test]
-fn every_flag_of_etcd_is_known_with_its_default() {
+fn every_etcd_flag_is_accepted_with_the_same_default() {
     let mut count = 0;
     for line in HELP.lines() {
         let (name, default) = line.split_once(' ').unwrap_or((line, ""));
@@ -46,7 +46,7 @@ fn tracing_flags_only_warn() {
 }
 
 #[test]
-fn what_changes_nothing_is_accepted_and_noted() {
+fn no_effect_flags_are_accepted_and_logged() {
     let noted = |arguments: &[&str]| {
         let (_, notes) = with(arguments, &[]).expect("accepted");
         let notes = notes.into_iter().filter(|note| note.key == "flag");
@@ -58,7 +58,7 @@ fn what_changes_nothing_is_accepted_and_noted() {
 }
 
 #[test]
-fn names_of_older_releases_are_understood() {
+fn flag_names_from_older_releases_are_accepted() {
     let old = "experimental-watch-progress-notify-interval";
     let interval = |arguments: &[&str], environment: &[(&str, &str)]| {
         with(arguments, environment).expect("valid").0.watch_progress_interval.as_secs()
@@ -80,7 +80,7 @@ fn names_of_older_releases_are_understood() {
 }
 
 #[test]
-fn feature_gates_are_checked_in_etcds_words() {
+fn feature_gate_errors_match_etcd() {
     let refused = |gates: &str| {
         let line = usage(&["--feature-gates", gates]);
         let head = format!("invalid value {gates:?} for flag -feature-gates: ");

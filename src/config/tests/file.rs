@@ -1,10 +1,11 @@
-//! `--config-file`. Texts of errors are those of etcd 3.7.3 for the same files.
+//! Tests for `--config-file`. The expected errors are etcd 3.7.3's for the same files.
 
 use super::*;
 use crate::config::discovery::{Discovery, User};
 use crate::config::tls::Allowed;
 
-/// Reads a configuration file with this content. The arguments and a variable are given as well.
+/// Parses a configuration file with this content, alongside `arguments` and one environment
+/// variable.
 pub fn file(content: &str, arguments: &[&str]) -> Result<(Config, Vec<Note>), Stop> {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("etcd.yml");
@@ -43,9 +44,9 @@ quota-backend-bytes: -1
     assert_eq!(file("", &[]).expect("valid").0.name, "default");
 }
 
-/// Without this flag, a single member also starts if its port for other members is in use.
+/// Unless this flag is set, a single member starts even if its peer port is in use.
 #[test]
-fn a_file_can_give_the_port_for_members() {
+fn peer_urls_in_a_file_count_as_explicit() {
     let urls = "listen-peer-urls: http://127.0.0.1:1";
     assert!(file(urls, &[]).expect("valid").0.names_peer_urls);
     assert!(!file("", &[]).expect("valid").0.names_peer_urls);
@@ -54,18 +55,18 @@ fn a_file_can_give_the_port_for_members() {
 #[test]
 fn a_file_can_be_named_by_a_variable() {
     let environment = [("ETCD_CONFIG_FILE", "/no/such/file")];
-    let Err(Stop::Invalid(error)) = with(&[], &environment) else { panic!("there is none") };
+    let Err(Stop::Invalid(error)) = with(&[], &environment) else { panic!("expected an error") };
     assert!(error.to_string().starts_with("open /no/such/file: "), "{error}");
 }
 
 #[test]
-fn flags_in_maps_are_found() {
+fn flags_in_nested_sections_are_found() {
     let content = "socket-options: {reuse-port: true}";
     assert!(valid(content).reuse_port);
     let client = "{endpoints: [a, b], secure: {cacert: c}, auth: {username: 'u:p'}}";
     let content = format!("discovery-config: {{token: t, client: {client}}}");
     let Some(Discovery::Service(service)) = file(&content, &[]).expect("valid").0.discovery else {
-        panic!("there is a service");
+        panic!("expected a discovery service");
     };
     assert_eq!(
         (service.token.as_str(), service.endpoints.len(), service.is_secure),
@@ -96,7 +97,7 @@ fn unknown_keys_only_warn() {
 }
 
 #[test]
-fn wrong_values_are_refused_in_etcds_words() {
+fn invalid_file_values_are_rejected_with_etcds_messages() {
     let json = "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal ";
     let field = "into Go struct field configYAML.Config.";
     for (content, found, wanted) in [
@@ -128,7 +129,7 @@ fn valid(content: &str) -> Config {
 }
 
 #[test]
-fn merge_keys_have_the_precedence_of_gos_yaml() {
+fn merge_key_precedence_matches_go_yaml() {
     let anchors = "a: &a {name: a}\nb: &b {name: b, max-txn-ops: 2}\nc: &c {<<: *b, name: c}\n";
     for (content, name, ops) in [
         ("<<: *b", "b", 2),

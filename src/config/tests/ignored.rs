@@ -1,9 +1,10 @@
-//! Settings without effect: the member starts, unless it would be less protected.
+//! Tests for ignored settings: the member starts unless its security would be weakened.
 
 use super::file::file;
 use super::*;
 
-/// TLS on both sides, open to everybody. The last section is the one for clients.
+/// TLS for clients and peers, without client authentication. Appended keys go into the client
+/// section.
 const OPEN: &str = "\
 listen-client-urls: https://127.0.0.1:1
 listen-peer-urls: https://127.0.0.1:2
@@ -13,7 +14,7 @@ client-transport-security:
   key-file: k
 ";
 
-/// The name of the setting that prevents the start.
+/// Returns the name of the setting that prevents startup.
 fn rejected(outcome: Result<(Config, Vec<Note>), Stop>) -> Option<String> {
     match outcome {
         Ok(_) => None,
@@ -23,7 +24,7 @@ fn rejected(outcome: Result<(Config, Vec<Note>), Stop>) -> Option<String> {
 }
 
 #[test]
-fn a_key_that_asks_for_missing_protection_prevents_the_start() {
+fn an_ignored_security_key_prevents_startup() {
     for more in [
         "  client-cert-auht: true",
         "  client_cert_auth: 'yes'",
@@ -61,7 +62,7 @@ fn a_key_that_asks_for_missing_protection_prevents_the_start() {
 }
 
 #[test]
-fn a_key_that_takes_no_protection_away_only_warns() {
+fn a_harmless_ignored_key_only_warns() {
     for more in [
         "  ca-file:",
         "  ca-file: ''",
@@ -82,7 +83,7 @@ fn a_key_that_takes_no_protection_away_only_warns() {
 }
 
 #[test]
-fn flags_next_to_a_file_must_not_ask_for_more_protection_than_it_has() {
+fn flags_stricter_than_the_config_file_prevent_startup() {
     for flag in ["--client-cert-auth=true", "--peer-trusted-ca-file=ca", "--cors=http://a:1"] {
         assert_eq!(rejected(file(OPEN, &[flag])).as_deref(), flag.split('=').next());
     }
@@ -93,7 +94,7 @@ fn flags_next_to_a_file_must_not_ask_for_more_protection_than_it_has() {
 }
 
 #[test]
-fn a_variable_that_asks_for_missing_protection_prevents_the_start() {
+fn an_ignored_security_variable_prevents_startup() {
     let flags = [
         "--listen-client-urls=https://127.0.0.1:1",
         "--advertise-client-urls=https://127.0.0.1:1",

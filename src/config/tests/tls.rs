@@ -1,10 +1,10 @@
-//! The flags of TLS. Texts of errors are those of etcd 3.7.3 for the same flags.
+//! Tests for the TLS flags. The expected errors are etcd 3.7.3's for the same flags.
 
 use super::*;
 use crate::config::tls::{Pair, Version};
 
 #[test]
-fn flags_of_tls_are_checked_in_etcds_words() {
+fn tls_flag_errors_match_etcd() {
     for (arguments, text) in [
         (
             &["--tls-min-version=TLS1.1"][..],
@@ -59,7 +59,7 @@ fn flags_of_tls_are_checked_in_etcds_words() {
 }
 
 #[test]
-fn clients_and_members_have_flags_of_their_own() {
+fn client_and_peer_tls_flags_are_separate() {
     let config = config(&[
         "--cert-file=c",
         "--key-file=k",
@@ -79,7 +79,7 @@ fn clients_and_members_have_flags_of_their_own() {
 }
 
 #[test]
-fn a_url_in_the_clear_has_no_use_for_certificates() {
+fn tls_flags_with_a_plaintext_url_cause_warnings() {
     for (prefix, key, url) in [
         ("--", "client-url", "http://localhost:2379"),
         ("--peer-", "peer-url", "http://localhost:2380"),
