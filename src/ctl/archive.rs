@@ -1,16 +1,15 @@
-//! `archive`: keeps snapshots of a cluster and all changes between them, so that every revision can be restored. It reads
-//! the source as any client does, and works with cored and with etcd.
+//! `archive`: continuous backup for point-in-time recovery. It stores a cluster's snapshots and
+//! every change between them, so that any revision can be restored. It uses only the client API, so
+//! the source can be cored or etcd.
 //!
-//! ```text
-//! archive     follows the source, saves snapshots, removes old files
-//! changes     the files of changes
-//! directory   the names of the files, and the lock
-//! moment      finds the files for a restore
-//! ```
+//! - this module: tails the source, saves snapshots and applies retention
+//! - `changes`: the change file format
+//! - `directory`: file names and the lock
+//! - `moment`: finds the files needed for a restore
 //!
-//! Changes are written before the snapshot to which they belong is complete: a snapshot of a large store takes minutes,
-//! and the source may remove its history meanwhile. After a write error the process ends, because the state of the disk is
-//! unknown; the next start goes on after the last valid record.
+//! Changes are written while their base snapshot is still downloading, because a large snapshot
+//! takes minutes and the source may compact in the meantime. A write error exits the process, since
+//! the state of the disk is unknown; the next run resumes after the last valid record.
 
 mod changes;
 mod directory;
@@ -43,44 +42,44 @@ use changes::Writer;
 use directory::Directory;
 pub use moment::{Later, Moment, When};
 
-/// Changes are durable after this time at most.
+/// Changes are synced at this interval.
 const TICK: Duration = Duration::from_secs(1);
-/// If nothing changes, the archive notes that after each such time.
-const IDLE: Duration = Duration::from_secs(10);
-/// A file of changes is completed after this time, or with this size.
-const FILE_TIME: Duration = Duration::from_secs(60);
+/// While the source is idle, its latest revision is recorded at this interval.
+const IDLE_RECORD_INTERVAL: Duration = Duration::from_secs(10);
+/// A change file is rotated at this age or size.
+const FILE_AGE_MAX: Duration = Duration::from_secs(60);
 const FILE_BYTES: u64 = 64 << 20;
-/// A new snapshot is made when the changes since the last one have more bytes than it, and more than this. So a restore
-/// never has to sort many more changes than there are keys.
+/// A new snapshot is taken once the changes since the last one exceed both its size and this. A
+/// restore therefore never sorts many more changes than there are keys.
 const CHANGES_BYTES: u64 = 1 << 30;
-/// Pause after a failed attempt to save a snapshot.
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(60);
-/// Pause after the source did not answer.
+/// Delay before retrying a failed snapshot.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Delay before reconnecting to the source.
 const PAUSE: Duration = Duration::from_secs(1);
-/// New leases whose time to live is asked for in a tick. A restore gives others the time [`moment`] says.
-const LEASES_ASKED_MAX: usize = 1000;
-/// Leases that are remembered, so that they are asked for once.
+/// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in [`moment`].
+const LEASE_LOOKUPS_MAX: usize = 1000;
+/// Maximum size of the set that prevents repeated lease lookups.
 const LEASES_KNOWN_MAX: usize = 100_000;
 
-/// Keeps snapshots and all changes of a cluster in a directory, for `snapshot restore --archive`.
+/// Archives a cluster's snapshots and all changes to a directory, for `snapshot restore --archive`.
 ///
-/// It runs until it is stopped, and goes on where it was when it is started again. Files whose name ends with .snapshot or
-/// .changes never change, so they can be copied to another place at any time. Needs a user with the role root, if
+/// Runs until stopped, and resumes where it left off when restarted. Files ending in .snapshot or
+/// .changes are immutable, so they can be copied elsewhere at any time. Requires the root role if
 /// authentication is enabled.
 #[derive(Args, Debug)]
 pub struct Archive {
-    /// The directory of the archive.
+    /// The archive directory.
     #[arg(value_name = "DIR")]
     path: PathBuf,
-    /// Keep what is needed to restore any moment of this time, such as 7d or 12h [default: keep everything].
+    /// How far back restores must remain possible, such as 7d or 12h [default: keep everything].
     #[arg(long, value_parser = days, value_name = "DURATION")]
     keep: Option<Duration>,
-    /// Time between two snapshots. There are more if much is written.
+    /// Interval between snapshots. Heavy write load triggers additional ones.
     #[arg(long, value_parser = days, default_value = "1d", value_name = "DURATION")]
     snapshot_every: Duration,
 }
 
-/// Reads a duration, also in days.
+/// Parses a Go duration or a number of days, such as `7d`.
 fn days(text: &str) -> Result<Duration, String> {
     match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
         Some(days) => Ok(Duration::from_secs(86_400) * days),
@@ -89,10 +88,8 @@ fn days(text: &str) -> Result<Duration, String> {
 }
 
 impl Archive {
-    /// Archives until the process is told to stop.
-    ///
-    /// # Errors
-    /// The source refuses the user or was restored, or a file cannot be written.
+    /// Archives until the process is interrupted. Fails if the source denies access or was restored
+    /// from a backup, or if a file cannot be written.
     pub async fn run(self, context: Context) -> Printed {
         let directory = Directory::open(&self.path)?;
         let client = Rc::new(context.client()?);
@@ -111,8 +108,7 @@ impl Archive {
     }
 }
 
-/// A saved snapshot.
-struct Saved {
+struct SavedSnapshot {
     revision: i64,
     bytes: u64,
 }
@@ -122,30 +118,29 @@ struct Archiver {
     directory: Directory,
     client: Rc<Client>,
     out: Printer,
-    /// The snapshot that is being saved.
-    saving: Option<JoinHandle<Result<Saved, Failure>>>,
-    /// No snapshot is begun before.
+    /// The snapshot download in progress.
+    saving: Option<JoinHandle<Result<SavedSnapshot, Failure>>>,
+    /// No snapshot starts before this time.
     save_after: Instant,
-    /// Whether the source has answered the last time.
+    /// Whether the last attempt to reach the source succeeded.
     is_connected: bool,
-    /// Leases that were asked for.
+    /// Leases whose TTL has been looked up or is queued in `new_leases`.
     leases: HashSet<i64>,
     new_leases: Vec<i64>,
 }
 
-/// Revisions without a gap, up to the newest one.
+/// A gapless run of archived revisions, up to the latest one.
 struct Chain {
     writer: Writer,
     cluster: u64,
-    /// The first revision.
     first: i64,
-    /// Size and time of the snapshot from which the newest revision can be restored, if there is one.
+    /// Size and time of the snapshot from which the latest revision can be restored, if any.
     snapshot: Option<(u64, SystemTime)>,
-    /// Bytes of the changes since then.
+    /// Bytes of changes since that snapshot.
     changes_bytes: u64,
-    /// When the file of the writer was begun.
+    /// When the current change file was created.
     file_begun: Instant,
-    /// When something was written for the last time.
+    /// When a record was last written.
     written: Instant,
 }
 
@@ -173,10 +168,10 @@ impl Archiver {
                 stopped.as_mut().await.map_err(Failure::from)?;
                 Ok(None)
             };
-            let ended: Result<Option<Infallible>, Stop> = or(stop, follow).await;
-            // What has arrived is kept, whatever the reason of the end.
+            let outcome: Result<Option<Infallible>, Stop> = or(stop, follow).await;
+            // Persist what was received, whatever the reason for stopping.
             chain.writer.sync()?;
-            match ended {
+            match outcome {
                 Ok(_) => return Ok(()),
                 Err(Stop::Source(error @ Error::Compacted { .. })) => {
                     self.warn(&format!("{error}. The archive has a gap there"));
@@ -192,7 +187,7 @@ impl Archiver {
         }
     }
 
-    /// Continues the files of an earlier run, if there are any.
+    /// Resumes from an earlier run's files, if any.
     fn resume(&self) -> Result<Option<(Chain, Known)>, Failure> {
         let files = self.directory.files()?;
         let mut found: Vec<_> = files.changes_from(i64::MAX).collect::<Result<_, _>>()?;
@@ -207,7 +202,7 @@ impl Archiver {
             None => self.directory.begin(newest.cluster, newest.extent.last + 1, now_ms())?,
         };
         let mut chain = Chain::new(writer, newest.cluster);
-        // Without it, for example because the first snapshot was not completed, a new one is made.
+        // If no usable snapshot exists (say, the first never completed), a new one is taken.
         if let Ok(moment) = Moment::find(&self.options.path, When::End) {
             chain.first = 0;
             let saved = moment.snapshot.metadata().ok();
@@ -217,7 +212,7 @@ impl Archiver {
         Ok(Some((chain, last)))
     }
 
-    /// Begins with the newest revision of the source.
+    /// Starts a new chain at the source's latest revision.
     async fn begin(&self) -> Result<(Chain, Known), Failure> {
         let header = newest(&self.client).await?;
         let writer = self.directory.begin(header.cluster_id, header.revision + 1, now_ms())?;
@@ -246,7 +241,7 @@ impl Archiver {
                 Ok(Step::Changes(changes)) => self.add(chain, &changes)?,
                 Err(Error::Call(error)) if !error.is_refusal() => {
                     if std::mem::take(&mut self.is_connected) {
-                        self.warn(&format!("the source does not answer: {error}; trying again"));
+                        self.warn(&format!("the source is not responding: {error}; retrying"));
                     }
                     sleep(PAUSE).await;
                 }
@@ -262,19 +257,20 @@ impl Archiver {
         chain.written = Instant::now();
         for event in &changes.events {
             let lease = event.kv.as_ref().map_or(0, |kv| kv.lease);
-            if lease != 0 && self.new_leases.len() < LEASES_ASKED_MAX && self.leases.insert(lease) {
+            if lease != 0 && self.new_leases.len() < LEASE_LOOKUPS_MAX && self.leases.insert(lease)
+            {
                 self.new_leases.push(lease);
             }
         }
         Ok(())
     }
 
-    /// Does what is due each second.
+    /// Runs the once-per-second maintenance.
     async fn tick(&mut self, chain: &mut Chain) -> Printed {
         chain.writer.sync()?;
         if self.is_connected {
-            self.ask_for_leases(chain).await?;
-            if chain.written.elapsed() >= IDLE {
+            self.record_lease_ttls(chain).await?;
+            if chain.written.elapsed() >= IDLE_RECORD_INTERVAL {
                 let (time_ms, last) = (now_ms(), chain.writer.extent.last);
                 if newest(&self.client).await.is_ok_and(|header| header.revision == last) {
                     chain.writer.newest(last, time_ms)?;
@@ -283,10 +279,11 @@ impl Archiver {
             }
         }
         let has_changes = chain.writer.extent.last >= chain.writer.first;
-        let is_full = chain.writer.bytes >= FILE_BYTES || chain.file_begun.elapsed() >= FILE_TIME;
+        let is_full =
+            chain.writer.bytes >= FILE_BYTES || chain.file_begun.elapsed() >= FILE_AGE_MAX;
         if has_changes && is_full {
             let next = chain.writer.extent.last + 1;
-            // After a crash in between, the next start begins the next file.
+            // After a crash between these two steps, the next run creates the next file.
             self.directory.end(&mut chain.writer)?;
             chain.writer = self.directory.begin(chain.cluster, next, now_ms())?;
             chain.file_begun = Instant::now();
@@ -294,10 +291,10 @@ impl Archiver {
         self.save_snapshot(chain).await
     }
 
-    async fn ask_for_leases(&mut self, chain: &mut Chain) -> Printed {
+    async fn record_lease_ttls(&mut self, chain: &mut Chain) -> Printed {
         for id in std::mem::take(&mut self.new_leases) {
             let request = LeaseTimeToLiveRequest { id, keys: false };
-            // A lease that has ended has no time to live.
+            // An expired or revoked lease has no TTL.
             if let Ok(answer) = self.client.call(&request).await
                 && answer.granted_ttl > 0
             {
@@ -310,12 +307,12 @@ impl Archiver {
         Ok(())
     }
 
-    /// Begins a snapshot if one is due, and completes one that has arrived.
+    /// Starts a snapshot if one is due, or registers one that has finished downloading.
     async fn save_snapshot(&mut self, chain: &mut Chain) -> Printed {
         if let Some(saving) = self.saving.take_if(|saving| saving.is_finished()) {
-            return match saving.await.expect("it does not panic") {
+            return match saving.await.expect("the snapshot task does not panic") {
                 Ok(saved) if saved.revision + 1 >= chain.first => self.keep(chain, &saved),
-                Ok(Saved { revision, .. }) => {
+                Ok(SavedSnapshot { revision, .. }) => {
                     self.try_later(&format!("its revision {revision} is too old"));
                     Ok(())
                 }
@@ -328,7 +325,7 @@ impl Archiver {
         }
         let every = self.options.snapshot_every;
         let is_due = chain.snapshot.is_none_or(|(bytes, saved_at)| {
-            // The time is unknown if the clock was set back.
+            // `elapsed` fails if the clock was set back.
             chain.changes_bytes > bytes.max(CHANGES_BYTES)
                 || saved_at.elapsed().map_or(true, |age| age >= every)
         });
@@ -345,12 +342,12 @@ impl Archiver {
     }
 
     fn try_later(&mut self, why: &str) {
-        self.save_after = Instant::now() + SNAPSHOT_PAUSE;
-        self.warn(&format!("no snapshot could be saved: {why}; trying again"));
+        self.save_after = Instant::now() + SNAPSHOT_RETRY_DELAY;
+        self.warn(&format!("no snapshot could be saved: {why}; retrying"));
     }
 
-    fn keep(&mut self, chain: &mut Chain, saved: &Saved) -> Printed {
-        let (Saved { revision, bytes }, now) = (saved, SystemTime::now());
+    fn keep(&mut self, chain: &mut Chain, saved: &SavedSnapshot) -> Printed {
+        let (SavedSnapshot { revision, bytes }, now) = (saved, SystemTime::now());
         self.directory.name_snapshot(*revision)?;
         (chain.snapshot, chain.changes_bytes, chain.first) = (Some((*bytes, now)), 0, 0);
         self.say(&format!("Snapshot saved at revision {revision}"))?;
@@ -370,7 +367,7 @@ impl Archiver {
     }
 }
 
-/// Why the archiver does not follow the source any more.
+/// Why the archiver stopped tailing the source.
 enum Stop {
     Source(Error),
     Failed(Failure),
@@ -382,17 +379,17 @@ impl From<Failure> for Stop {
     }
 }
 
-/// Reads the revision of a backup.
-fn saved(path: &Path) -> Result<Saved, Failure> {
+/// Reads a backup's revision and size.
+fn saved(path: &Path) -> Result<SavedSnapshot, Failure> {
     let file = BackupFile::open(path)?;
     let backup = match file.kind() {
         Kind::Own => file.own()?.backup,
         Kind::Etcd => etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(path))?.backup,
     };
-    Ok(Saved { revision: backup.revision.0, bytes: file.bytes().len() as u64 })
+    Ok(SavedSnapshot { revision: backup.revision.0, bytes: file.bytes().len() as u64 })
 }
 
-/// The time of the system's clock, in milliseconds since 1970.
+/// Wall-clock time in milliseconds since the Unix epoch.
 fn now_ms() -> i64 {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX)

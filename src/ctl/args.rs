@@ -1,11 +1,10 @@
-//! Errors of the command line, in the words of etcdctl.
+//! Translates clap's command-line errors into etcdctl's wording.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::failure::{Code, Failure};
 use crate::{Name, go};
 
-/// What is wrong with a command line.
 #[must_use]
 pub fn failure(error: &clap::Error) -> Failure {
     let text = |kind| match error.get(kind) {
@@ -14,7 +13,7 @@ pub fn failure(error: &clap::Error) -> Failure {
         _ => String::new(),
     };
     let (argument, value) = (text(ContextKind::InvalidArg), text(ContextKind::InvalidValue));
-    // clap shows a flag together with its value.
+    // clap includes the flag's value.
     let flag = argument.split([' ', '=', '[']).next().unwrap_or_default();
     let shown = match error.kind() {
         ErrorKind::UnknownArgument if flag.starts_with("--") => format!("unknown flag: {flag}"),

@@ -1,4 +1,4 @@
-//! `check`: puts load on a cluster and says whether it is fast enough, or how much memory it needs.
+//! `check`: load-tests a cluster for performance or memory use.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,48 +19,48 @@ use crate::flags::Context;
 use crate::print::{Printed, Printer};
 use crate::{go, kv, process};
 
-/// Seconds of a check of the speed.
+/// Duration of the performance check.
 const SECONDS: u64 = 60;
-/// Time for cleaning up.
-const CLEANING: Duration = Duration::from_secs(30);
+/// Command timeout, long enough for the cleanup.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Commands that put load on a cluster.
+/// Load tests for a cluster.
 #[derive(Subcommand, Debug)]
 pub enum Check {
-    /// Checks for a minute whether the cluster is fast enough.
+    /// Runs a one-minute performance check.
     Perf {
         #[command(flatten)]
         load: Load,
-        /// Write keys that begin so. There must be none yet; they are deleted at the end.
+        /// Prefix for the test keys. It must be unused; the keys are deleted afterwards.
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
     },
-    /// Shows how much more memory a member needs for many keys.
+    /// Measures how much memory a member needs for a given number of keys.
     Datascale {
         #[command(flatten)]
         load: Load,
-        /// Write keys that begin so. There must be none yet; they are deleted at the end.
+        /// Prefix for the test keys. It must be unused; the keys are deleted afterwards.
         #[arg(long, default_value = "/etcdctl-check-datascale/")]
         prefix: String,
     },
 }
 
-/// How much load, and what is done at the end.
+/// Workload size and cleanup options.
 #[derive(Args, Debug)]
 pub struct Load {
-    /// s (small), m (medium), l (large) or xl (xLarge).
+    /// Workload size: s (small), m (medium), l (large) or xl (xLarge).
     #[arg(long, default_value = "s")]
     load: String,
-    /// Remove the history at the end.
+    /// Compact the history afterwards.
     #[arg(long)]
     auto_compact: bool,
-    /// Make the files smaller at the end.
+    /// Defragment the members afterwards.
     #[arg(long)]
     auto_defrag: bool,
 }
 
 impl Load {
-    /// Index of the load in a table.
+    /// The workload's index, from 0 (small) to 3 (xLarge).
     fn size(&self) -> Result<usize, Failure> {
         const NAMES: [[&str; 2]; 4] =
             [["s", "small"], ["m", "medium"], ["l", "large"], ["xl", "xLarge"]];
@@ -69,7 +69,7 @@ impl Load {
         found.ok_or_else(|| Failure::new(Code::BadFeature, text()))
     }
 
-    /// Deletes the keys, and does what the flags say.
+    /// Deletes the keys, then compacts and defragments if requested.
     async fn clean(&self, out: &Printer, client: &Client, prefix: &str) -> Printed {
         let (key, range_end) = kv::prefix(prefix.to_owned().into());
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
@@ -93,15 +93,12 @@ impl Load {
 }
 
 impl Check {
-    /// Puts the load on the cluster and prints the result.
-    ///
-    /// # Errors
-    /// [`Failure`], also if the cluster is too slow.
+    /// Runs the check and prints the result. Fails if the cluster does not pass.
     pub async fn run(self, context: Context) -> Printed {
         let (Check::Perf { load, prefix } | Check::Datascale { load, prefix }) = &self;
         let size = load.size()?;
-        let patient = Settings { command_timeout: CLEANING, ..context.settings()? };
-        let client = Client::new(patient);
+        let settings = Settings { command_timeout: CLEANUP_TIMEOUT, ..context.settings()? };
+        let client = Client::new(settings);
         let (key, range_end) = kv::prefix(prefix.clone().into());
         let request = RangeRequest { key, range_end, limit: 1, ..<_>::default() };
         if !client.call(&request).await?.kvs.is_empty() {
@@ -131,9 +128,9 @@ async fn perf(out: &Printer, client: &Client, size: usize, load: &Load, prefix: 
     let result = work.run(client, prefix).await;
     load.clean(out, client, prefix).await?;
     let result = result?;
-    let mut is_good = result.show_errors(out)?;
+    let mut has_passed = result.show_errors(out)?;
     let mut say = |is_ok: bool, good: String, bad: String| {
-        is_good &= is_ok;
+        has_passed &= is_ok;
         out.line(format_args!("{}", if is_ok { good } else { bad }))
     };
     let speed = result.per_second();
@@ -155,8 +152,8 @@ async fn perf(out: &Printer, client: &Client, size: usize, load: &Load, prefix: 
         format!("PASS: Stddev is {deviation:.6}s"),
         format!("Stddev too high: {deviation:.6}s"),
     )?;
-    out.line(format_args!("{}", if is_good { "PASS" } else { "FAIL" }))?;
-    if is_good { Ok(()) } else { Err(Failure::AlreadyPrinted) }
+    out.line(format_args!("{}", if has_passed { "PASS" } else { "FAIL" }))?;
+    if has_passed { Ok(()) } else { Err(Failure::AlreadyPrinted) }
 }
 
 async fn datascale(
@@ -193,18 +190,18 @@ async fn datascale(
     out.line(format_args!("PASS: Approximate system memory used : {used:.2} MB."))
 }
 
-/// Puts by many clients.
+/// A workload of concurrent puts.
 #[derive(Clone, Copy)]
 struct Work {
     clients: usize,
     puts: u64,
-    /// `None` is as fast as possible.
+    /// `None` means unthrottled.
     per_second: Option<u64>,
     key_bytes: usize,
     value_bytes: usize,
 }
 
-/// What the clients have seen. Times are in seconds.
+/// Workload results. Times are in seconds.
 #[derive(Default)]
 struct Seen {
     done: u64,
@@ -216,23 +213,23 @@ struct Seen {
 }
 
 impl Work {
-    /// Puts until all is done, or the process is told to stop.
+    /// Runs until all puts are done or the process is interrupted.
     async fn run(self, client: &Client, prefix: &str) -> Result<Seen, Failure> {
-        let (seen, next) = (Rc::new(RefCell::new(Seen::default())), Rc::new(Cell::new(0)));
-        let began = Instant::now();
+        let (stats, next) = (Rc::new(RefCell::new(Seen::default())), Rc::new(Cell::new(0)));
+        let started = Instant::now();
         let tasks: Vec<_> = (0..self.clients)
             .map(|_| {
                 let client = Client::new(client.settings().clone());
-                let (seen, next) = (Rc::clone(&seen), Rc::clone(&next));
+                let (stats, next) = (Rc::clone(&stats), Rc::clone(&next));
                 let prefix = prefix.to_owned();
                 tokio::task::spawn_local(async move {
                     while next.get() < self.puts {
                         let number = next.replace(next.get() + 1);
                         if let Some(per_second) = self.per_second {
                             let due = Duration::from_secs_f64(number as f64 / per_second as f64);
-                            sleep_until(began + due).await;
+                            sleep_until(started + due).await;
                         }
-                        self.put(&client, &prefix, &seen).await;
+                        self.put(&client, &prefix, &stats).await;
                     }
                 })
             })
@@ -251,20 +248,20 @@ impl Work {
         };
         let work = async {
             for task in tasks {
-                task.await.expect("it does not panic");
+                task.await.expect("the client task does not panic");
             }
             Ok(())
         };
         let done = or(or(work, stop), progress).await;
-        // Clients that still run end after their next put.
+        // Make any running clients stop after their current put.
         next.set(self.puts);
         done?;
-        let mut seen = seen.take();
-        seen.elapsed = began.elapsed().as_secs_f64();
-        Ok(seen)
+        let mut stats = stats.take();
+        stats.elapsed = started.elapsed().as_secs_f64();
+        Ok(stats)
     }
 
-    async fn put(&self, client: &Client, prefix: &str, seen: &RefCell<Seen>) {
+    async fn put(&self, client: &Client, prefix: &str, stats: &RefCell<Seen>) {
         let mut key = prefix.as_bytes().to_vec();
         let mut random = [0; 8];
         getrandom::fill(&mut random).expect("the operating system has random bytes");
@@ -272,18 +269,18 @@ impl Work {
         key.resize(prefix.len() + self.key_bytes, 0);
         let value = vec![0; self.value_bytes].into();
         let request = PutRequest { key: key.into(), value, ..<_>::default() };
-        let began = Instant::now();
+        let started = Instant::now();
         let answer = client.call(&request).await;
-        let took = began.elapsed().as_secs_f64();
-        let mut seen = seen.borrow_mut();
+        let took = started.elapsed().as_secs_f64();
+        let mut stats = stats.borrow_mut();
         match answer {
             Ok(_) => {
-                seen.done += 1;
-                seen.slowest = seen.slowest.max(took);
-                seen.sum += took;
-                seen.sum_of_squares += took * took;
+                stats.done += 1;
+                stats.slowest = stats.slowest.max(took);
+                stats.sum += took;
+                stats.sum_of_squares += took * took;
             }
-            Err(error) => *seen.errors.entry(error.to_string()).or_default() += 1,
+            Err(error) => *stats.errors.entry(error.to_string()).or_default() += 1,
         }
     }
 }

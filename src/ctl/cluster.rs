@@ -1,4 +1,4 @@
-//! The commands for the whole cluster: `alarm`, `downgrade` and `move-leader`.
+//! Cluster-wide commands: `alarm`, `downgrade` and `move-leader`.
 
 use clap::{Args, Subcommand};
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -11,7 +11,7 @@ use crate::go;
 use crate::kv::exactly;
 use crate::print::{Format, Printed};
 
-/// Commands for alarms.
+/// Manages alarms.
 #[derive(Subcommand, Debug)]
 pub enum Alarm {
     /// Lists all alarms.
@@ -19,7 +19,7 @@ pub enum Alarm {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Ends all alarms.
+    /// Clears all alarms.
     Disarm {
         #[arg(hide = true)]
         words: Vec<String>,
@@ -27,10 +27,6 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let (name, action, words) = match &self {
             Alarm::List { words } => ("list", AlarmAction::Get, words),
@@ -42,7 +38,7 @@ impl Alarm {
             |action: AlarmAction| AlarmRequest { action: action.into(), ..<_>::default() };
         let mut answer = client.call(&request(AlarmAction::Get)).await?;
         if action == AlarmAction::Deactivate {
-            // Each alarm is ended on its own, as etcd's client does. Then there is no header for all.
+            // Like etcd's client, clear each alarm separately. The combined response has no header.
             answer.header = None;
             for armed in std::mem::take(&mut answer.alarms) {
                 let (member_id, alarm) = (armed.member_id, armed.alarm);
@@ -68,30 +64,26 @@ impl Alarm {
     }
 }
 
-/// Commands for going back to an older version.
+/// Manages downgrades to an older version.
 #[derive(Subcommand, Debug)]
 pub enum Downgrade {
-    /// Checks whether the cluster can go back to a version.
+    /// Checks whether the cluster can be downgraded to a version.
     Validate {
-        /// The version.
+        /// The target version.
         #[arg(value_name = "VERSION")]
         words: Vec<String>,
     },
-    /// Allows members with this version.
+    /// Starts a downgrade, allowing members that run the target version.
     Enable {
-        /// The version.
+        /// The target version.
         #[arg(value_name = "VERSION")]
         words: Vec<String>,
     },
-    /// Keeps the present version.
+    /// Cancels the downgrade.
     Cancel,
 }
 
 impl Downgrade {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let version = |words: Vec<String>| match &words[..] {
             [] => Err(Failure::bad_args("TARGET_VERSION not provided")),
@@ -120,7 +112,7 @@ impl Downgrade {
     }
 }
 
-/// Makes another member the leader. The present leader must be among --endpoints.
+/// Transfers leadership to another member. The current leader must be among --endpoints.
 #[derive(Args, Debug)]
 pub struct MoveLeader {
     /// ID of the new leader, in hexadecimal.
@@ -129,10 +121,6 @@ pub struct MoveLeader {
 }
 
 impl MoveLeader {
-    /// Finds the leader and asks it.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let [target] = exactly(&self.words, "move-leader command needs 1 argument")?;
         let target_id: u64 = go::parse_number(target, 16).map_err(Failure::bad_args)?;

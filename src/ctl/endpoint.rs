@@ -1,4 +1,4 @@
-//! The commands that are sent to each member separately: `endpoint` and `defrag`.
+//! Commands that are sent to each member separately: `endpoint` and `defrag`.
 
 use std::time::Instant;
 
@@ -19,10 +19,10 @@ use crate::flags::Context;
 use crate::go;
 use crate::print::{Format, Printed, Printer, size, value};
 
-/// Commands for single members.
+/// Queries individual members.
 #[derive(clap::Args, Debug)]
 pub struct Endpoint {
-    /// Ask all members of the cluster, not only those of --endpoints.
+    /// Use all members of the cluster instead of --endpoints.
     #[arg(long, global = true)]
     cluster: bool,
     #[command(subcommand)]
@@ -31,23 +31,20 @@ pub struct Endpoint {
 
 #[derive(Subcommand, Debug)]
 enum What {
-    /// Checks whether members can answer.
+    /// Checks the health of each member.
     Health,
-    /// Shows the version, size and role of members.
+    /// Shows each member's version, size and role.
     Status,
-    /// Shows the hash of what members store. It is the same on all members at the same revision.
+    /// Shows the hash of each member's data. All members have the same hash at the same revision.
     Hashkv {
-        /// Hash what was there up to this revision [default: the newest].
+        /// Hash the data up to this revision [default: latest].
         #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true)]
         rev: i64,
     },
 }
 
 impl Endpoint {
-    /// Sends the request to the members and prints their answers.
-    ///
-    /// # Errors
-    /// [`Failure`], also if only some members answer.
+    /// Queries the members and prints their responses. Fails if any member does not respond.
     pub async fn run(self, context: Context) -> Printed {
         let client = context.client()?;
         let endpoints = endpoints(&client, self.cluster).await?;
@@ -59,7 +56,7 @@ impl Endpoint {
                     match client.only(endpoint).call(&StatusRequest {}).await {
                         Ok(mut status) => {
                             if Name::new() != Name::Coredctl {
-                                // etcdctl does not know it.
+                                // etcdctl does not know these fields.
                                 status.cored_version.clear();
                                 status.cored_cluster_version.clear();
                                 status.cored_storage_version.clear();
@@ -94,26 +91,23 @@ impl Endpoint {
     }
 }
 
-/// Makes the files of members smaller.
+/// Defragments members to reclaim disk space.
 #[derive(clap::Args, Debug)]
 pub struct Defrag {
-    /// Ask all members of the cluster, not only those of --endpoints.
+    /// Use all members of the cluster instead of --endpoints.
     #[arg(long)]
     cluster: bool,
 }
 
 impl Defrag {
-    /// Defragments one member after the other.
-    ///
-    /// # Errors
-    /// One of them failed.
+    /// Defragments the members one at a time. Fails if any of them fails.
     pub async fn run(self, context: Context) -> Printed {
         let client = context.client()?;
         let mut done = Ok(());
         for endpoint in &endpoints(&client, self.cluster).await? {
-            let began = Instant::now();
+            let started = Instant::now();
             let answer = client.only(endpoint).call(&DefragmentRequest {}).await;
-            let took = go::duration(began.elapsed());
+            let took = go::duration(started.elapsed());
             match answer {
                 Ok(_) => {
                     let text = "Finished defragmenting etcd member";
@@ -131,10 +125,7 @@ impl Defrag {
     }
 }
 
-/// The given endpoints, or those of all members.
-///
-/// # Errors
-/// No member answers.
+/// Returns the configured endpoints, or those of all members if `is_cluster`.
 pub async fn endpoints(client: &Client, is_cluster: bool) -> Result<Vec<String>, Failure> {
     if !is_cluster {
         return Ok(client.settings().endpoints.clone());
@@ -154,16 +145,16 @@ struct Health {
     error: String,
 }
 
-/// Asks all members at the same time.
+/// Checks all members concurrently.
 async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Printed {
     let (sender, answers) = mpsc::unbounded();
     for endpoint in endpoints {
         let (client, sender, endpoint) = (client.only(endpoint), sender.clone(), endpoint.clone());
         tokio::task::spawn_local(async move {
-            let began = Instant::now();
+            let started = Instant::now();
             let error = check(&client).await.err().unwrap_or_default();
-            let took = go::duration(began.elapsed());
-            // The receiver waits for all.
+            let took = go::duration(started.elapsed());
+            // Cannot fail: the receiver waits for every sender.
             let _ = sender.unbounded_send(Health { endpoint, took, error });
         });
     }
@@ -214,10 +205,10 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Printed
     Ok(())
 }
 
-/// A member is healthy if it can read with a majority and there is no alarm.
+/// A member is healthy if it can serve a linearizable read and no alarm is active.
 async fn check(client: &Client) -> Result<(), String> {
     match client.call(&RangeRequest { key: "health".into(), ..<_>::default() }).await {
-        // The cluster has agreed on this answer, too.
+        // This response also required a quorum.
         Err(Error::Status { message, .. }) if message == "etcdserver: permission denied" => {}
         answer => drop(answer.map_err(|error| error.to_string())?),
     }
@@ -362,7 +353,7 @@ fn lines(out: &Printer, mut rows: impl Iterator<Item = Vec<String>>) -> Printed 
     rows.try_for_each(|row| out.line(format_args!("{}", row.join(", "))))
 }
 
-/// Prints a list of objects. Go writes an empty one as `null`.
+/// Prints a JSON array. Go prints an empty one as `null`.
 fn objects<T>(out: &Printer, found: &[T], each: impl Fn(&T) -> serde_json::Value) -> Printed {
     match found {
         [] => out.json(&serde_json::Value::Null),
@@ -375,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_negative_quota_is_none() {
+    fn a_negative_quota_is_shown_as_none() {
         let status = StatusResponse { db_size_quota: -1, ..StatusResponse::default() };
         assert!(status_row(&(&String::new(), status)).contains(&"none".to_owned()));
     }

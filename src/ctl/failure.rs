@@ -1,5 +1,5 @@
-//! Errors of `coredctl`, with their exit codes. Commands of etcdctl have the codes and the texts of etcdctl. All others
-//! have the code of `cored` for the same error.
+//! `coredctl`'s errors and exit codes. Commands shared with etcdctl use its codes and texts. The
+//! others use the code that `cored` has for the same error.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::client::{self, Error};
 use super::{bbolt, etcd, own};
 use cored::checkpoint::ManifestError;
 
-/// The exit codes of etcdctl.
+/// etcdctl's exit codes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "these are the names of etcd")]
 pub enum Code {
@@ -23,71 +23,45 @@ pub enum Code {
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// A command of etcdctl failed.
+    /// An etcdctl-compatible command failed.
     #[error("{text}")]
     Command {
         /// The exit code.
         code: u8,
-        /// What is wrong.
         text: String,
-        /// What to do now.
+        /// A hint on how to fix it.
         advice: Option<String>,
     },
-    /// A command of etcdctl has failed in part, and has already printed the error.
+    /// An etcdctl-compatible command partly failed and has already printed the error.
     #[error("")]
     AlreadyPrinted,
     /// Standard input or output failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The server did not answer, or answered with an error.
+    /// The server was unreachable or returned an error.
     #[error("{endpoint}: {source}")]
-    Server {
-        /// The server.
-        endpoint: String,
-        /// The error.
-        source: client::Error,
-    },
-    /// A file or directory cannot be made, read or written.
+    Server { endpoint: String, source: client::Error },
+    /// A file or directory could not be created, read or written.
     #[error("{path}: {source}")]
-    File {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The target exists already and is not overwritten.
+    File { path: PathBuf, source: io::Error },
+    /// The target already exists or is in use.
     #[error("{0}")]
     Occupied(String),
     /// The file is not a backup.
     #[error("{path}: {why}")]
-    NotOurs {
-        /// The file or directory.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// The backup is valid, but cannot be used in the requested way.
+    NotOurs { path: PathBuf, why: String },
+    /// The backup is valid but cannot be used as requested.
     #[error("{0}")]
     Refused(String),
-    /// A later release wrote the file.
+    /// The file was written by a newer release.
     #[error("{path}: {why}")]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// The error, with the version.
-        why: String,
-    },
-    /// An error for which a member would stop, too.
+    Newer { path: PathBuf, why: String },
+    /// An error that would also stop a member.
     #[error(transparent)]
     Node(#[from] cored::node::Failure),
-    /// A backup is damaged.
+    /// A backup is corrupt.
     #[error("{path}: {why}")]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong, and where.
-        why: String,
-    },
+    Damaged { path: PathBuf, why: String },
 }
 
 impl From<Error> for Failure {
@@ -97,24 +71,24 @@ impl From<Error> for Failure {
 }
 
 impl Failure {
-    /// An error of a command of etcdctl.
+    /// An error from an etcdctl-compatible command.
     pub fn new(code: Code, text: impl Into<String>) -> Failure {
         Failure::Command { code: code as u8, text: text.into(), advice: None }
     }
 
-    /// The arguments of a command of etcdctl are wrong.
+    /// Invalid arguments to an etcdctl-compatible command.
     pub fn bad_args(text: impl Into<String>) -> Failure {
         Failure::new(Code::BadArgs, text)
     }
 
-    /// A call failed.
+    /// Converts a failed call.
     #[must_use]
     pub fn call(code: Code, error: &Error) -> Failure {
         let code = if let Error::Login(_) = error { Code::BadConnection } else { code };
         Failure::Command { code: code as u8, text: error.to_string(), advice: advice(error) }
     }
 
-    /// Adds text around that of the error.
+    /// Wraps the error text in `before` and `after`.
     #[must_use]
     pub fn within(mut self, before: &str, after: &str) -> Failure {
         if let Failure::Command { text, .. } = &mut self {
@@ -123,7 +97,7 @@ impl Failure {
         self
     }
 
-    /// What to do now, if that is known.
+    /// A hint on how to fix the error, if one is known.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
         match self {
@@ -133,12 +107,12 @@ impl Failure {
         }
     }
 
-    /// Converts errors of the operating system about `path`.
+    /// Returns a converter for I/O errors on `path`.
     pub fn file(path: &Path) -> impl Fn(io::Error) -> Failure + use<'_> {
         move |source| Failure::File { path: path.to_owned(), source }
     }
 
-    /// Converts errors about the backup of etcd at `path`.
+    /// Returns a converter for errors in the etcd backup at `path`.
     pub fn etcd(path: &Path) -> impl Fn(etcd::Error) -> Failure + use<'_> {
         move |error| {
             let (path, why) = (path.to_owned(), error.to_string());
@@ -151,7 +125,7 @@ impl Failure {
         }
     }
 
-    /// Converts errors about the backup of cored at `path`.
+    /// Returns a converter for errors in the cored backup at `path`.
     pub fn own<E: Into<own::Error>>(path: &Path) -> impl Fn(E) -> Failure + use<'_, E> {
         move |error| {
             let (path, error) = (path.to_owned(), error.into());
@@ -180,7 +154,7 @@ impl Failure {
 }
 
 impl Failure {
-    /// The exit code of etcdctl and etcdutl, which have fewer codes for backups.
+    /// The exit code when invoked as etcdctl or etcdutl, which have fewer codes for backups.
     #[must_use]
     pub fn etcd_code(&self) -> u8 {
         match self {
@@ -191,41 +165,41 @@ impl Failure {
     }
 }
 
-/// What helps when the connection fails with this error.
-fn advice_to_connect(why: &str) -> &'static str {
+/// Returns a hint for a connection error.
+fn connection_advice(why: &str) -> &'static str {
     let advice = [
-        ("UnknownIssuer", "Name the authority of its certificate with --cacert."),
-        ("CertificateRequired", "It wants your certificate: --cert and --key"),
+        ("UnknownIssuer", "Pass the server's CA certificate with --cacert."),
+        ("CertificateRequired", "A client certificate is required: --cert and --key"),
         ("frame with invalid size", "Does its URL begin with https://?"),
     ];
     let found = advice.iter().find(|(part, _)| why.contains(part));
-    found.map_or("Name the members with --endpoints.", |(_, advice)| advice)
+    found.map_or("Specify the members with --endpoints.", |(_, advice)| advice)
 }
 
-/// What helps against errors of calls.
+/// Returns a hint for a failed call.
 fn advice(error: &Error) -> Option<String> {
     let message = match error {
         Error::Deadline { last: Some((endpoint, why)) } => {
-            return Some(format!("{endpoint}: {why}. {}", advice_to_connect(&why.to_string())));
+            return Some(format!("{endpoint}: {why}. {}", connection_advice(&why.to_string())));
         }
         Error::Login(error) => return advice(error),
         Error::Status { message, .. } => message.strip_prefix("etcdserver: ")?,
         _ => return None,
     };
     let advice = match message {
-        "user name is empty" => "The cluster wants to know who you are: --user NAME",
-        "permission denied" => "`user get NAME --detail` shows what a user may do.",
+        "user name is empty" => "The cluster requires authentication: --user NAME",
+        "permission denied" => "`user get NAME --detail` shows a user's permissions.",
         "mvcc: database space exceeded" => {
             "Delete keys, remove their history with `compaction REVISION`, then `alarm disarm`."
         }
         "mvcc: required revision has been compacted" => {
-            "The history before the last compaction is gone. Without --rev you get what is there now."
+            "The history before the last compaction is gone. Omit --rev to read the current data."
         }
         "requested lease not found" => {
             "It has expired or was revoked. `lease list` shows the others."
         }
-        "root user does not exist" => "Make it first: `user add root`",
-        "not leader" | "no leader" => "`endpoint status --cluster` shows who leads.",
+        "root user does not exist" => "Create it first: `user add root`",
+        "not leader" | "no leader" => "`endpoint status --cluster` shows the leader.",
         _ => return None,
     };
     Some(advice.to_owned())

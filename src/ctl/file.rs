@@ -1,4 +1,5 @@
-//! Backup files: maps a file, detects whether cored or etcd wrote it, and checks its checksum.
+//! Backup files: memory-maps one, detects whether cored or etcd wrote it, and verifies its
+//! checksum. Also creates files atomically.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,10 +18,9 @@ use cored::checkpoint::Snapshot;
 use cored::client::snapshot::{SHA256_BYTES, has_checksum};
 use cored::mvcc::base::{Image, Mapped};
 
-/// The program that wrote a backup.
+/// Which server wrote a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// etcd.
     Etcd,
     /// cored.
     Own,
@@ -52,18 +52,16 @@ impl Image for Map {
 }
 
 impl BackupFile {
-    /// Maps the file and detects its kind. Reads only its beginning.
-    ///
-    /// # Errors
-    /// [`Failure::File`], and [`Failure::NotOurs`] if it is not a backup.
+    /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotOurs`] if
+    /// it is not a backup.
     pub fn open(path: &Path) -> Result<BackupFile, Failure> {
         let map = || -> io::Result<Map> {
             let file = File::open(path)?;
             if !file.metadata()?.is_file() {
                 return Err(io::Error::other("it is not a file"));
             }
-            // SAFETY: backup files do not change once they are complete. If another process truncates the file all the
-            // same, a signal ends this process, and nothing else happens.
+            // SAFETY: complete backup files are immutable. If another process truncates the file
+            // anyway, this one dies from a signal, with no other effect.
             unsafe { Mmap::map(&file) }.map(Map)
         };
         let mapped = Arc::new(map().map_err(Failure::file(path))?);
@@ -76,25 +74,23 @@ impl BackupFile {
             let why = cored::storage::DB_PLACEHOLDER.trim_end().into();
             return Err(Failure::NotOurs { path, why });
         } else {
-            let why = "it is no backup of a known kind".into();
+            let why = "not a backup in a known format".into();
             return Err(Failure::NotOurs { path, why });
         };
         Ok(BackupFile { path, mapped, kind })
     }
 
-    /// The path of the file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The program that wrote the backup.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// The file without the checksum at its end.
+    /// The file's contents without the trailing checksum.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         match has_checksum(self.mapped.len() as u64) {
@@ -103,34 +99,25 @@ impl BackupFile {
         }
     }
 
-    /// Whether there is a checksum at its end.
     #[must_use]
     pub fn has_checksum(&self) -> bool {
         has_checksum(self.mapped.len() as u64)
     }
 
-    /// Opens a backup of cored: reads everything but the keys.
-    ///
-    /// # Errors
-    /// [`Failure::Damaged`], and [`Failure::Newer`] if a later release wrote the backup.
+    /// Opens a cored backup, reading everything but the keys. Fails with [`Failure::Newer`] if a
+    /// newer release wrote it.
     pub fn own(&self) -> Result<own::Snapshot, Failure> {
         let file = Arc::clone(&self.mapped) as Mapped;
         own::Snapshot::open(file, self.bytes().len()).map_err(Failure::own(&self.path))
     }
 
-    /// Reads the whole file and compares its checksum, if it has one.
-    ///
-    /// # Errors
-    /// [`Failure::Damaged`] if the checksum is wrong.
+    /// Verifies the checksum, if the file has one. Reads the whole file.
     pub fn check_checksum(&self) -> Result<(), Failure> {
         self.digest(true).map(drop)
     }
 
-    /// Reads the whole file and returns the first eight bytes of its SHA-256. With `check` this also compares the
-    /// checksum, if the file has one.
-    ///
-    /// # Errors
-    /// [`Failure::Damaged`] if the checksum is wrong.
+    /// Returns the first eight bytes of the file's SHA-256. With `check`, also verifies the
+    /// checksum, if the file has one. Reads the whole file.
     pub fn digest(&self, check: bool) -> Result<u64, Failure> {
         let (bytes, checksum) = self.mapped.split_at(self.bytes().len());
         let found = Sha256::digest(bytes);
@@ -147,11 +134,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Begins to make or replace the file `path` atomically. Returns a temporary file, which only the owner may read, and
-/// which [`Part::finish`] renames.
-///
-/// # Errors
-/// [`Failure::File`].
+/// Starts creating or replacing `path` atomically. Returns a temporary file, readable only by its
+/// owner, that [`Part::finish`] renames.
 pub fn begin(path: &Path) -> Result<(Part, File), Failure> {
     let mut name = path.as_os_str().to_owned();
     name.push(".part");
@@ -162,7 +146,7 @@ pub fn begin(path: &Path) -> Result<(Part, File), Failure> {
     Ok((Part { path: part, target: path.to_owned(), is_done: false }, file))
 }
 
-/// A file that is not complete yet. It is removed if it is dropped.
+/// An incomplete file, which is removed on drop.
 #[derive(Debug)]
 pub struct Part {
     path: PathBuf,
@@ -171,16 +155,13 @@ pub struct Part {
 }
 
 impl Part {
-    /// The path of the file until it is complete.
+    /// The temporary path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Makes the content durable and gives the file its name.
-    ///
-    /// # Errors
-    /// [`Failure::File`].
+    /// Syncs the file and renames it to its final name.
     pub fn finish(mut self) -> Result<(), Failure> {
         let synced = File::open(&self.path).and_then(|file| file.sync_all());
         synced.map_err(Failure::file(&self.path))?;
@@ -193,16 +174,13 @@ impl Part {
 impl Drop for Part {
     fn drop(&mut self) {
         if !self.is_done {
-            // Only the first error is reported.
+            // Best effort: the original error is the one to report.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// Syncs the directory of a file, so that its name is durable.
-///
-/// # Errors
-/// [`Failure::File`].
+/// Syncs a file's directory, making its name durable.
 pub fn sync_parent(path: &Path) -> Result<(), Failure> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));

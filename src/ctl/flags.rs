@@ -1,4 +1,4 @@
-//! The flags that all commands have, and the variables `ETCDCTL_…` in their place.
+//! The global flags and their `ETCDCTL_…` environment variables.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -16,12 +16,12 @@ use crate::go;
 use crate::print::{Format, Printer};
 use crate::terminal;
 
-/// Largest request, as in etcd's client.
+/// The default request size limit, as in etcd's client.
 const SEND_BYTES_MAX: usize = 2 << 20;
 
-/// Options of all commands. Instead of --some-flag, the variable ETCDCTL_SOME_FLAG can be set.
+/// Global options. Each --some-flag can also be set as ETCDCTL_SOME_FLAG.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Options of all commands (or ETCDCTL_WRITE_OUT, …)")]
+#[command(next_help_heading = "Global options (also as ETCDCTL_WRITE_OUT, …)")]
 pub struct Flags {
     /// Members to connect to [default: 127.0.0.1:2379].
     #[arg(long, global = true, value_delimiter = ',', value_name = "HOST:PORT,…")]
@@ -32,76 +32,73 @@ pub struct Flags {
     /// Print bytes and IDs in hexadecimal.
     #[arg(long, global = true)]
     hex: bool,
-    /// CA certificates for the server's certificate [default: those of this machine].
+    /// CA bundle for verifying the server [default: the system's].
     #[arg(long, global = true, value_name = "FILE")]
     cacert: Option<OsString>,
     /// Client certificate.
     #[arg(long, global = true, value_name = "FILE")]
     cert: Option<OsString>,
-    /// Key of --cert.
+    /// Private key for --cert.
     #[arg(long, global = true, value_name = "FILE")]
     key: Option<OsString>,
     /// Do not verify the server's certificate.
     #[arg(long, global = true, hide_short_help = true)]
     insecure_skip_tls_verify: bool,
-    /// With =false: use TLS for endpoints without http:// or https://, too.
+    /// Set to false to use TLS for endpoints without http:// or https://.
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_bool,
         num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     insecure_transport: Option<bool>,
-    /// User, as NAME:PASSWORD, or only the name. Then the password is asked for.
+    /// User to authenticate as. Prompts for the password if it is omitted.
     #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
-    /// Password of --user.
+    /// Password for --user.
     #[arg(long, global = true)]
     password: Option<String>,
-    /// JSON Web Token, instead of --user.
+    /// JSON Web Token to use instead of --user.
     #[arg(long, global = true, hide_short_help = true, value_name = "TOKEN")]
     auth_jwt_token: Option<String>,
-    /// Time to connect [default: 2s].
+    /// Connection timeout [default: 2s].
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_duration, value_name = "DURATION")]
     dial_timeout: Option<Duration>,
-    /// Time for a short command [default: 5s].
+    /// Timeout for short-running commands [default: 5s].
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_duration, value_name = "DURATION")]
     command_timeout: Option<Duration>,
-    /// Time between two pings of a connection [default: 2s].
+    /// Interval between keepalive pings [default: 2s].
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_duration, value_name = "DURATION")]
     keepalive_time: Option<Duration>,
-    /// Time to answer a ping [default: 6s].
+    /// Timeout for keepalive pings [default: 6s].
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_duration, value_name = "DURATION")]
     keepalive_timeout: Option<Duration>,
-    /// Largest request [default: 2097152].
+    /// Maximum request size [default: 2097152].
     #[arg(long, global = true, hide_short_help = true, value_name = "BYTES")]
     max_request_bytes: Option<usize>,
-    /// Largest answer [default: 2147483647].
+    /// Maximum response size [default: 2147483647].
     #[arg(long, global = true, hide_short_help = true, value_name = "BYTES")]
     max_recv_bytes: Option<usize>,
-    /// For compatibility; there are no further messages.
+    /// Accepted for compatibility; has no effect.
     #[arg(long, global = true, hide = true)]
     debug: bool,
-    /// Domain whose SRV records name the members, instead of --endpoints.
+    /// Domain whose SRV records list the members, instead of --endpoints.
     #[arg(short = 'd', long, global = true, hide_short_help = true, value_name = "DOMAIN")]
     discovery_srv: Option<String>,
-    /// Ending of the names of these records: _etcd-client-NAME._tcp.DOMAIN.
+    /// Suffix for the SRV record names: _etcd-client-NAME._tcp.DOMAIN.
     #[arg(long, global = true, hide_short_help = true, value_name = "NAME")]
     discovery_srv_name: Option<String>,
-    /// With =false: use only members with TLS from --discovery-srv, whose certificates are for DOMAIN.
+    /// Set to false to use only TLS members from --discovery-srv, with certificates for DOMAIN.
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_bool, num_args = 0..=1,
         require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     insecure_discovery: Option<bool>,
 }
 
-/// The parsed flags, as commands use them.
+/// The global flags and output printer that every command receives.
 pub struct Context {
     flags: Flags,
-    /// Prints answers.
     pub out: Printer,
 }
 
 impl Context {
-    /// Reads the output format. Without `is_plain` and without `--write-out`, a terminal gets texts for people.
-    ///
-    /// # Errors
-    /// The format or a variable is invalid.
+    /// Selects the output format. A terminal gets human-readable output unless `is_plain` or
+    /// `--write-out` is set.
     pub fn new(mut flags: Flags, is_plain: bool) -> Result<Context, Failure> {
         flags.write_out = flags.write_out.or_else(|| variable("write-out"));
         let format = match flags.write_out.as_deref() {
@@ -119,24 +116,19 @@ impl Context {
         Ok(Context { flags, out: Printer::new(format, hex) })
     }
 
-    /// Whether a time for the command was given.
+    /// Whether `--command-timeout` was set explicitly.
     #[must_use]
     pub fn has_command_timeout(&self) -> bool {
         self.flags.command_timeout.is_some() || variable("command-timeout").is_some()
     }
 
-    /// A client for the given members.
-    ///
-    /// # Errors
-    /// A flag or variable is invalid, or a certificate cannot be read.
+    /// Creates a client from [`settings`](Self::settings).
     pub fn client(&self) -> Result<Client, Failure> {
         Ok(Client::new(self.settings()?))
     }
 
-    /// How to reach the given members.
-    ///
-    /// # Errors
-    /// As [`client`](Self::client).
+    /// Resolves the connection settings. Fails if a flag or variable is invalid or a certificate
+    /// cannot be read.
     pub fn settings(&self) -> Result<Settings, Failure> {
         let flags = &self.flags;
         let domain = flags.discovery_srv.clone().or_else(|| variable("discovery-srv"));
@@ -210,7 +202,7 @@ impl Context {
 }
 
 impl Context {
-    /// The members in the SRV records of `domain`.
+    /// Looks up the endpoints in `domain`'s SRV records.
     fn discovered(&self, domain: &str, insecure: bool) -> Result<Vec<String>, Failure> {
         let name = self.flags.discovery_srv_name.clone().or_else(|| variable("discovery-srv-name"));
         let name = name.unwrap_or_default();
@@ -223,7 +215,7 @@ impl Context {
             }
             (secure, plain) => (secure.unwrap_or_default(), plain.unwrap_or_default()),
         };
-        // As in etcdctl, with the dot at the end of names in DNS.
+        // Like etcdctl, keep the trailing dot of DNS names.
         let endpoint =
             |scheme: &str, dns::Target { host, port }| format!("{scheme}://{host}.:{port}");
         let mut endpoints: Vec<_> =
@@ -239,20 +231,17 @@ impl Context {
     }
 }
 
-/// The flags of TLS.
+/// The TLS flags.
 #[derive(Debug, Default)]
 pub struct Secure {
-    /// File of certificates that are trusted.
     pub cacert: Option<PathBuf>,
-    /// File of the client's certificate.
     pub cert: Option<PathBuf>,
-    /// File of its key.
     pub key: Option<PathBuf>,
-    /// Whether all servers are trusted.
+    /// Skip verification of the server's certificate.
     pub skips: bool,
-    /// Whether to use TLS even without any of these files.
+    /// Use TLS even if no file is given.
     pub transport: bool,
-    /// The name in the certificates of all servers.
+    /// The name to verify all server certificates against.
     pub server_name: Option<String>,
 }
 
@@ -264,10 +253,7 @@ impl Secure {
         has_file || self.skips || self.transport || self.server_name.is_some()
     }
 
-    /// The files, if any of the endpoints needs TLS.
-    ///
-    /// # Errors
-    /// A file is missing or invalid.
+    /// Returns the validated TLS files, or `None` if no endpoint uses TLS.
     pub fn files(&self, endpoints: &[String]) -> Result<Option<Files>, Failure> {
         let is_https = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
         if !self.is_asked_for() && !is_https {
@@ -278,10 +264,10 @@ impl Secure {
                 Some(Pair { cert_file: cert.clone(), key_file: key.clone() })
             }
             (None, None) => None,
-            _ => return Err(Failure::bad_args("--cert and --key are given together, or neither")),
+            _ => return Err(Failure::bad_args("--cert and --key must be set together")),
         };
         let files = Files { trusted_ca_file: self.cacert.clone(), trusts_all: self.skips, pair };
-        // Wrong files are reported at once.
+        // Report bad files now, not on the first connection.
         files.read().map_err(|error| match error {
             tls::Error::Open { path, source } => {
                 let (path, why) = (path.display(), go::system(&source));
@@ -293,11 +279,8 @@ impl Secure {
     }
 }
 
-/// Returns the login of `user`, which may have the form `name:password` if `password` is missing. If neither has a
-/// password, prompts for one.
-///
-/// # Errors
-/// The password cannot be read.
+/// Returns the credentials for `user`, which may be `name:password` if `password` is unset. Prompts
+/// if neither provides a password.
 pub fn login(
     user: Option<String>,
     password: Option<String>,
@@ -312,13 +295,13 @@ pub fn login(
     Ok(Some(login))
 }
 
-/// The variable of a flag. An empty variable counts as missing.
+/// Reads a flag's environment variable. Empty means unset.
 fn variable(flag: &str) -> Option<String> {
     let name = format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"));
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The value of a flag, or of its variable.
+/// Returns the flag's value, falling back to its environment variable.
 fn given<T>(
     value: Option<T>,
     flag: &str,
@@ -341,7 +324,7 @@ fn path(given: &Option<OsString>, flag: &str) -> Result<Option<PathBuf>, Failure
     }
 }
 
-/// Makes `--flag=false` and `--flag=true` valid for all flags that need no value, as in etcdctl.
+/// Makes all boolean flags accept `--flag=true` and `--flag=false`, as in etcdctl.
 #[must_use]
 pub fn with_values(command: clap::Command) -> clap::Command {
     let names: Vec<String> =

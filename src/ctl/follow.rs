@@ -1,4 +1,4 @@
-//! `follow`: how far a cluster is that follows another one (`cored --follow`), and taking over from that one.
+//! `follow`: shows a standby cluster's replication status (`cored --follow`), and promotes it.
 
 use std::time::Duration;
 
@@ -10,33 +10,30 @@ use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Printed};
 
-/// In a large store, the comparison takes minutes.
+/// The default timeout. Comparing large stores takes minutes.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// Commands for a cluster that follows another one (`cored --follow`).
+/// Manages a standby cluster (`cored --follow`).
 #[derive(Subcommand, Debug)]
 pub enum Follow {
-    /// Shows how far it is, and what would prevent taking over now.
+    /// Shows the replication lag and anything that would prevent a takeover.
     Status,
-    /// Takes over from the other cluster, which then refuses writes.
+    /// Takes over from the source cluster, which then rejects writes.
     ///
-    /// First compares the data of both. Writes of clients wait for some milliseconds. If anything fails, the other
-    /// cluster accepts writes again, at the latest after ten seconds.
+    /// The data of both clusters is compared first. Client writes pause for a few milliseconds. If
+    /// anything fails, the source accepts writes again within ten seconds.
     TakeOver {
-        /// Only compare and check.
+        /// Only run the comparison and checks.
         #[arg(long)]
         dry_run: bool,
-        /// Serve with what is here. Only if the other cluster is lost.
+        /// Take over with the data replicated so far. Use only if the source is lost.
         #[arg(long, conflicts_with = "dry_run")]
         without_source: bool,
     },
 }
 
 impl Follow {
-    /// Executes the command at the leader.
-    ///
-    /// # Errors
-    /// No member answers, or the cluster cannot take over.
+    /// Sends the command to the leader.
     pub async fn run(self, context: Context) -> Printed {
         let (verb, path) = match self {
             Follow::Status => ("GET", "/debug/follow"),
@@ -64,9 +61,9 @@ impl Follow {
     }
 }
 
-/// The report of the member that leads, or of any if the cluster does not follow another one.
+/// Returns the leader's report, or any member's if the cluster is not a standby.
 async fn ask(settings: Settings, verb: &str, path: &str) -> Result<Value, Failure> {
-    let mut failure = Failure::new(Code::Error, "none of the --endpoints leads the cluster");
+    let mut failure = Failure::new(Code::Error, "none of the --endpoints is the leader");
     for endpoint in &settings.endpoints {
         let client =
             Client::new(Settings { endpoints: vec![endpoint.clone()], ..settings.clone() });
@@ -88,7 +85,7 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Printed {
     let source = source.collect::<Vec<_>>().join(",");
     if report["follows"] == false {
         if source.is_empty() {
-            return out.line(format_args!("The cluster follows no other one."));
+            return out.line(format_args!("The cluster is not a standby."));
         }
         match report["waited_ms"].as_u64() {
             Some(ms) => {
@@ -96,13 +93,8 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Printed {
             }
             None => {
                 let age = report["heard_ms"].as_u64().map_or_else(
-                    || "Nothing was heard of the source since the start.".to_owned(),
-                    |ms| {
-                        format!(
-                            "The source was heard {:.1} s ago for the last time.",
-                            ms as f64 / 1e3
-                        )
-                    },
+                    || "No contact with the source since startup.".to_owned(),
+                    |ms| format!("Last contact with the source was {:.1} s ago.", ms as f64 / 1e3),
                 );
                 out.line(format_args!("Serving since revision {revision}. {age}"))?;
                 return out.line(format_args!(
@@ -111,7 +103,7 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Printed {
             }
         }
         out.line(format_args!(
-            "Now stop the members of {source}. They refuse writes, but answer reads."
+            "Now stop the members of {source}. They reject writes but still serve reads."
         ))?;
         return out.line(format_args!(
             "To go back instead, stop this cluster, then: etcdctl --endpoints {source} alarm disarm"
@@ -130,7 +122,7 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Printed {
     let refusals = report["refusals"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let refusals: Vec<_> = refusals.collect();
     for refusal in &refusals {
-        out.line(format_args!("refused   {refusal}"))?;
+        out.line(format_args!("blocked   {refusal}"))?;
     }
     if refusals.is_empty() && !is_change {
         out.line(format_args!("ready     coredctl follow take-over"))?;

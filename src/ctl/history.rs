@@ -19,10 +19,10 @@ use crate::print::{Format, Printed, Printer, event};
 use crate::watch::{Feed, is_delete};
 use crate::{human, kv};
 
-/// Pause between two progress requests of a feed.
+/// Interval between watch progress requests.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Shows all versions of a key since the last compaction, the oldest first.
+/// Shows all versions of a key since the last compaction, oldest first.
 #[derive(Args, Debug)]
 pub struct History {
     /// The key.
@@ -31,10 +31,6 @@ pub struct History {
 }
 
 impl History {
-    /// Prints one version after the other.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let client = Rc::new(context.client()?);
         let key = kv::bytes(&self.word);
@@ -74,19 +70,16 @@ pub struct Diff {
     /// The newer revision.
     #[arg(value_name = "REVISION2")]
     new: i64,
-    /// Compare only keys that begin so.
+    /// Compare only keys with this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: OsString,
 }
 
 impl Diff {
-    /// Reads the keys of both revisions side by side, and the values of those that differ.
-    ///
-    /// # Errors
-    /// [`Failure`].
+    /// Merges the key lists of both revisions, and fetches values only for keys that differ.
     pub async fn run(self, context: Context) -> Printed {
         if self.old <= 0 || self.new <= 0 {
-            return Err(Failure::bad_args("a revision is 1 or more"));
+            return Err(Failure::bad_args("revisions must be positive"));
         }
         let client = context.client()?;
         let span = kv::prefix(kv::bytes(&self.prefix));
@@ -138,7 +131,7 @@ async fn with_value(
     Ok(answer.kvs.into_iter().next())
 }
 
-/// Prints a change: as text, or as an object of JSON in each line.
+/// Prints a change as text or as one line of JSON.
 fn show(out: &Printer, change: &Event, text: impl FnOnce() -> String) -> Printed {
     match out.format() {
         Format::Simple => out.bytes(text().as_bytes()),
@@ -147,10 +140,10 @@ fn show(out: &Printer, change: &Event, text: impl FnOnce() -> String) -> Printed
     }
 }
 
-/// All changes of a range since the last compaction, up to now.
+/// Reads all changes to a range from the last compaction up to now.
 pub struct Past {
     feed: Feed,
-    /// The newest revision when it was opened.
+    /// The latest revision when the reader was opened; 0 once it has been reached.
     end: i64,
     /// The revision of the last compaction, or 0.
     pub compacted: i64,
@@ -158,10 +151,7 @@ pub struct Past {
 }
 
 impl Past {
-    /// Begins to read. With `has_old`, each change has the version before it, too.
-    ///
-    /// # Errors
-    /// No member answers.
+    /// With `has_old`, each change includes the key's previous version.
     pub async fn open(
         client: &Rc<Client>,
         (key, range_end): (Bytes, Bytes),
@@ -200,10 +190,6 @@ impl Past {
         }
     }
 
-    /// The next change.
-    ///
-    /// # Errors
-    /// No member answers any more.
     pub async fn next(&mut self) -> Result<Option<Event>, Failure> {
         loop {
             if let Some(event) = self.changes.next() {
@@ -225,8 +211,8 @@ impl Past {
     }
 }
 
-/// The next response. The server sends nothing at the end of the history, so this function requests
-/// the progress of the feed repeatedly.
+/// Returns the next response. The server does not signal the end of the history, so this polls with
+/// progress requests.
 async fn first(feed: &mut Feed) -> Result<WatchResponse, Error> {
     loop {
         let next = async { feed.next().await.map(Some) };
@@ -241,7 +227,7 @@ async fn first(feed: &mut Feed) -> Result<WatchResponse, Error> {
     }
 }
 
-/// Whether there are no more changes up to `end`.
+/// Whether the watch has caught up to `end`.
 fn is_behind(response: &WatchResponse, end: i64) -> bool {
     response.header.unwrap_or_default().revision >= end
 }

@@ -1,5 +1,5 @@
-//! Makes values readable for people: text as text, JSON with indentation, everything else in hexadecimal. Shows what has
-//! changed between two values, line by line.
+//! Human-readable output: values as text, indented JSON or hexadecimal, and line diffs between two
+//! values.
 
 use std::io::IsTerminal as _;
 use std::sync::OnceLock;
@@ -10,29 +10,29 @@ use serde_json::Value;
 use crate::go;
 use crate::watch::is_delete;
 
-/// Unchanged lines that are shown around a change.
-const AROUND: usize = 2;
-/// Values with more lines are not compared line by line, because the work grows with the square.
+/// Unchanged lines of context around a change.
+const CONTEXT_LINES: usize = 2;
+/// Larger values are not diffed line by line, because the cost is quadratic.
 const LINES_MAX: usize = 2000;
 
-/// The colours of a terminal.
+/// ANSI colour codes.
 #[derive(Clone, Copy)]
 pub enum Colour {
-    /// What was there before.
+    /// Removed lines.
     Red = 31,
-    /// What is there now.
+    /// Added lines.
     Green = 32,
     /// Keys.
     Cyan = 36,
 }
 
-/// Colours a text for a terminal, unless NO_COLOR is set.
+/// Colours `text` if stdout is a terminal and `NO_COLOR` is unset.
 #[must_use]
 pub fn paint(colour: Colour, text: &str) -> String {
     static IS_ON: OnceLock<bool> = OnceLock::new();
     let is_on = || {
-        let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        std::io::stdout().is_terminal() && !is_refused
+        let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        std::io::stdout().is_terminal() && !is_disabled
     };
     match IS_ON.get_or_init(is_on) {
         true => format!("\x1b[{}m{text}\x1b[0m", colour as u8),
@@ -40,14 +40,14 @@ pub fn paint(colour: Colour, text: &str) -> String {
     }
 }
 
-/// A key and its value, in lines.
+/// Formats a key and its value on separate lines.
 #[must_use]
 pub fn pair(kv: &KeyValue, is_value_only: bool) -> String {
     let value = readable(&kv.value);
     if is_value_only { format!("{value}\n") } else { format!("{}\n{value}\n", key(&kv.key)) }
 }
 
-/// A key in one line.
+/// Formats a key on one line.
 #[must_use]
 pub fn key(key: &[u8]) -> String {
     match text(key) {
@@ -56,14 +56,14 @@ pub fn key(key: &[u8]) -> String {
     }
 }
 
-/// A value as text.
+/// Formats a value as text, indented JSON or hexadecimal.
 #[must_use]
 pub fn readable(value: &[u8]) -> String {
     let Some(text) = text(value) else {
         let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
         return format!("{hex} ({} bytes)", value.len());
     };
-    // Numbers and single words stay as they are.
+    // Leave JSON scalars unchanged.
     let json = text.trim_start().starts_with(['{', '[']).then(|| serde_json::from_str(text));
     match json {
         Some(Ok(json @ (Value::Object(_) | Value::Array(_)))) => format!("{json:#}"),
@@ -71,13 +71,13 @@ pub fn readable(value: &[u8]) -> String {
     }
 }
 
-/// The bytes as text, if nothing in them could change the terminal.
+/// Returns the bytes as text if they are UTF-8 without terminal control characters.
 fn text(bytes: &[u8]) -> Option<&str> {
     let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\t' | '\r');
     std::str::from_utf8(bytes).ok().filter(|text| text.chars().all(is_plain))
 }
 
-/// A text with escapes, as in Go, in place of characters that could change the terminal.
+/// Escapes terminal control characters, in Go's syntax.
 #[must_use]
 pub fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
@@ -91,7 +91,7 @@ pub fn plain(text: &str) -> String {
     plain
 }
 
-/// What a change has changed.
+/// Formats an event as a headline and a diff.
 #[must_use]
 pub fn change(event: &Event) -> String {
     let (new, old) = (event.kv.clone().unwrap_or_default(), event.prev_kv.as_ref());
@@ -106,7 +106,7 @@ pub fn change(event: &Event) -> String {
     format!("{} {what} in revision {revision}\n{lines}", key(&new.key))
 }
 
-/// The lines that differ, with - and + before them, and some lines around them.
+/// Formats a line diff with `-` and `+` markers and context.
 #[must_use]
 pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
     let (old, new) = (old.map(readable), new.map(readable));
@@ -118,7 +118,7 @@ pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
     let mut out = String::new();
     let mut is_left_out = false;
     for (at, (mark, line)) in marked.iter().enumerate() {
-        let is_near = (at.saturating_sub(AROUND)..=at + AROUND).any(is_changed);
+        let is_near = (at.saturating_sub(CONTEXT_LINES)..=at + CONTEXT_LINES).any(is_changed);
         if !is_near {
             if !std::mem::replace(&mut is_left_out, true) {
                 out += "  …\n";
@@ -137,8 +137,8 @@ pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
     out
 }
 
-/// Marks lines with '-' if only `old` has them, with '+' if only `new` has them, and with ' ' otherwise. As few as
-/// possible are marked.
+/// Computes a minimal diff: `-` for lines only in `old`, `+` for lines only in `new`, and a space
+/// for common lines.
 fn differences(old: &[String], new: &[String]) -> Vec<(char, String)> {
     let same = |(a, b): &(&String, &String)| a == b;
     let before = old.iter().zip(new).take_while(same).count();
@@ -154,7 +154,8 @@ fn differences(old: &[String], new: &[String]) -> Vec<(char, String)> {
         marked.extend(mark('-', old));
         marked.extend(mark('+', new));
     } else {
-        // common[i][j]: length of the longest common part of the lines from i and from j on.
+        // `common[i][j]` is the length of the longest common subsequence of `old[i..]` and
+        // `new[j..]`.
         let mut common = vec![vec![0_u16; new.len() + 1]; old.len() + 1];
         for (i, a) in old.iter().enumerate().rev() {
             for (j, b) in new.iter().enumerate().rev() {
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn names_do_not_change_the_terminal() {
+    fn control_characters_are_escaped() {
         assert_eq!(
             plain("ann\x1b]0;x\x07\r\u{9b}2J\n\té\n"),
             "ann\\x1b]0;x\\x07\\x0d\\x9b2J\n\té\n"

@@ -1,4 +1,4 @@
-//! `get`, `put`, `del` and `compaction`. The first three are also the requests of a transaction.
+//! `get`, `put`, `del` and `compaction`. `txn` reuses the first three as its operations.
 
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -20,71 +20,68 @@ use crate::flags::Context;
 use crate::go;
 use crate::print::{Format, Printed, Printer};
 
-/// As the end of a range: up to the last key. As its beginning: from the first key.
+/// An open bound: the first key as a range start, or past the last key as a range end.
 pub const OPEN: &[u8] = b"\0";
 
 /// Gets a key or a range of keys.
 #[derive(Args, Debug)]
 pub struct Get {
-    /// A key, or the first key of a range and the first key after the range.
+    /// A key, or the start and exclusive end of a range.
     #[arg(value_name = "KEY [RANGE_END]")]
     words: Vec<OsString>,
-    /// l (linearizable) or s (serializable: may be old, but needs no majority).
+    /// l (linearizable) or s (serializable: may be stale, but needs no quorum).
     #[arg(long, default_value = "l")]
     consistency: String,
-    /// ASCEND or DESCEND.
+    /// Sort order: ASCEND or DESCEND.
     #[arg(long)]
     order: Option<String>,
-    /// CREATE, KEY, MODIFY, VALUE or VERSION.
+    /// Sort by CREATE, KEY, MODIFY, VALUE or VERSION.
     #[arg(long, value_name = "TARGET")]
     sort_by: Option<String>,
     /// Maximum number of results.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true)]
     limit: i64,
-    /// Get all keys that begin with KEY.
+    /// Get all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
     /// Get KEY and all keys after it.
     #[arg(long)]
     from_key: bool,
-    /// Get what was there at this revision.
+    /// Read at this revision.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true)]
     rev: i64,
-    /// Get no values.
+    /// Get only the keys.
     #[arg(long)]
     keys_only: bool,
-    /// Get only the number of keys, with --write-out fields.
+    /// Get only the number of keys. Requires --write-out fields.
     #[arg(long)]
     count_only: bool,
-    /// Print no keys.
+    /// Print only the values.
     #[arg(long)]
     print_value_only: bool,
-    /// Lowest revision in which a key was created.
+    /// Minimum create revision.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true, value_name = "REV")]
     min_create_rev: i64,
-    /// Highest revision in which a key was created.
+    /// Maximum create revision.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true, value_name = "REV")]
     max_create_rev: i64,
-    /// Lowest revision in which a key was changed last.
+    /// Minimum modification revision.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true, value_name = "REV")]
     min_mod_rev: i64,
-    /// Highest revision in which a key was changed last.
+    /// Maximum modification revision.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true, value_name = "REV")]
     max_mod_rev: i64,
-    /// Get a long range in parts.
+    /// Stream a large range in chunks.
     #[arg(long)]
     stream: bool,
 }
 
 impl Get {
-    /// Gets and prints.
-    ///
-    /// # Errors
-    /// [`Failure`], as for all commands.
     pub async fn run(self, mut context: Context) -> Printed {
         let request = self.request()?;
         let client = context.client()?;
-        // Values that would not be shown are refused only after the request, as in etcdctl.
+        // As in etcdctl, flags that conflict with the output format are rejected only after the
+        // request.
         if self.stream && context.out.format() == Format::Simple && !self.count_only {
             if self.print_value_only {
                 context.out.only_values()?;
@@ -115,10 +112,7 @@ impl Get {
         context.out.range(&answer)
     }
 
-    /// The request.
-    ///
-    /// # Errors
-    /// The arguments contradict each other.
+    /// Builds the request. Fails on conflicting arguments.
     pub fn request(&self) -> Result<RangeRequest, Failure> {
         let (key, range_end) = span("get", &self.words, self.prefix, self.from_key)?;
         if self.keys_only && self.count_only {
@@ -147,7 +141,7 @@ impl Get {
             _ => return Err(wrong("target", &self.sort_by)),
         };
         if (order, target) == (SortOrder::Ascend, SortTarget::Key) {
-            // The server's own order, for which it need not sort.
+            // This is the server's natural order, so it need not sort.
             order = SortOrder::None;
         }
         let revisions = [
@@ -178,7 +172,7 @@ impl Get {
     }
 }
 
-/// Gets a range in parts.
+/// Streams a range, calling `each` for every chunk.
 async fn stream(
     client: &Client,
     request: &RangeRequest,
@@ -192,41 +186,35 @@ async fn stream(
     Ok(())
 }
 
-/// Writes a value. Without VALUE, it is read from standard input. Put -- before a value that begins with -.
+/// Writes a value, read from standard input if VALUE is omitted. Put -- before a value that starts
+/// with -.
 #[derive(Args, Debug)]
 pub struct Put {
-    /// The key, and its new value.
+    /// The key and its new value.
     #[arg(value_name = "KEY [VALUE]")]
     words: Vec<OsString>,
-    /// ID of a lease, with which the key ends.
+    /// Lease to attach the key to, in hexadecimal.
     #[arg(long, default_value = "0", hide_default_value = true, value_name = "ID")]
     lease: String,
-    /// Print what was there before.
+    /// Print the previous key and value.
     #[arg(long)]
     prev_kv: bool,
-    /// Keep the value.
+    /// Keep the current value.
     #[arg(long)]
     ignore_value: bool,
-    /// Keep the lease.
+    /// Keep the current lease.
     #[arg(long)]
     ignore_lease: bool,
 }
 
 impl Put {
-    /// Writes, and prints the answer.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let request = self.request()?;
         let answer = context.client()?.call(&request).await?;
         put(&context.out, &answer)
     }
 
-    /// The request.
-    ///
-    /// # Errors
-    /// The arguments contradict each other, or there is no value.
+    /// Builds the request. Fails on conflicting arguments or a missing value.
     pub fn request(&self) -> Result<PutRequest, Failure> {
         const NEEDS: &str = "put command needs 1 argument and input from stdin or 2 arguments";
         let key = self.words.first().ok_or_else(|| Failure::bad_args(NEEDS))?;
@@ -263,38 +251,31 @@ impl Put {
 /// Deletes a key or a range of keys.
 #[derive(Args, Debug)]
 pub struct Del {
-    /// A key, or the first key of a range and the first key after the range.
+    /// A key, or the start and exclusive end of a range.
     #[arg(value_name = "KEY [RANGE_END]")]
     words: Vec<OsString>,
-    /// Delete all keys that begin with KEY.
+    /// Delete all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
-    /// Print what was deleted.
+    /// Print the deleted keys and values.
     #[arg(long)]
     prev_kv: bool,
-    /// Delete KEY and all keys behind it.
+    /// Delete KEY and all keys after it.
     #[arg(long)]
     from_key: bool,
-    /// Delete up to RANGE_END at once. Otherwise there are two seconds to stop it.
+    /// Delete up to RANGE_END without the two-second safety delay.
     #[arg(long)]
     range: bool,
 }
 
 impl Del {
-    /// Deletes, and prints the answer.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let request = self.request()?;
         let answer = context.client()?.call(&request).await?;
         deleted(&context.out, &answer)
     }
 
-    /// The request. Warns and waits if a range is given without a flag.
-    ///
-    /// # Errors
-    /// The arguments contradict each other.
+    /// Builds the request. Warns and waits two seconds if a range is given without `--range`.
     pub fn request(&self) -> Result<DeleteRangeRequest, Failure> {
         let words = if self.words.len() > 2 { &[] } else { &self.words[..] };
         let (key, range_end) = span("del", words, self.prefix, self.from_key)?;
@@ -311,22 +292,18 @@ impl Del {
     }
 }
 
-/// Removes the history before a revision.
+/// Discards the history before a revision.
 #[derive(Args, Debug)]
 pub struct Compaction {
-    /// The oldest revision that can still be read.
+    /// The oldest revision that stays readable.
     #[arg(value_name = "REVISION")]
     words: Vec<String>,
-    /// Wait until the space is free.
+    /// Wait until the space has been reclaimed.
     #[arg(long)]
     physical: bool,
 }
 
 impl Compaction {
-    /// Compacts.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let [revision] = exactly(&self.words, "compaction command needs 1 argument")?;
         let revision = go::parse_number(revision, 10);
@@ -337,10 +314,7 @@ impl Compaction {
     }
 }
 
-/// Prints the answer of a put.
-///
-/// # Errors
-/// Standard output cannot be written, or not in this format.
+/// Prints a put response.
 pub fn put(out: &Printer, answer: &PutResponse) -> Printed {
     match out.format() {
         Format::Simple => {
@@ -355,10 +329,7 @@ pub fn put(out: &Printer, answer: &PutResponse) -> Printed {
     }
 }
 
-/// Prints the answer of a delete.
-///
-/// # Errors
-/// As [`put`].
+/// Prints a delete response.
 pub fn deleted(out: &Printer, answer: &DeleteRangeResponse) -> Printed {
     match out.format() {
         Format::Simple => {
@@ -374,7 +345,7 @@ pub fn deleted(out: &Printer, answer: &DeleteRangeResponse) -> Printed {
     }
 }
 
-/// Returns the first key of a range and its exclusive end, from the arguments of a command.
+/// Returns a range's start and exclusive end from a command's arguments.
 fn span(
     command: &str,
     words: &[OsString],
@@ -404,7 +375,7 @@ fn span(
     })
 }
 
-/// The range of all keys that begin with `key`.
+/// The range of all keys with the prefix `key`.
 #[must_use]
 pub fn prefix(key: Bytes) -> (Bytes, Bytes) {
     if key.is_empty() {
@@ -414,10 +385,7 @@ pub fn prefix(key: Bytes) -> (Bytes, Bytes) {
     (key, end)
 }
 
-/// Whether a value of `--consistency` allows old answers.
-///
-/// # Errors
-/// There is no such value.
+/// Parses `--consistency`.
 pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "s" => Ok(true),
@@ -429,16 +397,12 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     }
 }
 
-/// An argument as bytes.
 #[must_use]
 pub fn bytes(word: &OsString) -> Bytes {
     word.clone().into_vec().into()
 }
 
-/// The arguments, if there are exactly this many.
-///
-/// # Errors
-/// There are more or fewer. `text` says how many are needed.
+/// Returns exactly `N` arguments, or fails with `text`.
 pub fn exactly<'a, T, const N: usize>(words: &'a [T], text: &str) -> Result<&'a [T; N], Failure> {
     words.try_into().map_err(|_| Failure::bad_args(text))
 }

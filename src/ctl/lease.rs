@@ -1,4 +1,4 @@
-//! `lease`, and the session that keeps a lease alive for other commands.
+//! `lease`, and the session that keeps a lease alive for `lock` and `elect`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,27 +19,27 @@ use crate::go;
 use crate::kv::exactly;
 use crate::print::{Format, Printed, Printer, value};
 
-/// Commands for leases.
+/// Manages leases.
 #[derive(Subcommand, Debug)]
 pub enum Lease {
-    /// Makes a lease.
+    /// Creates a lease.
     Grant {
-        /// Seconds to live.
+        /// Time to live, in seconds.
         #[arg(value_name = "TTL")]
         words: Vec<String>,
     },
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     Revoke {
-        /// ID of the lease, in hexadecimal.
+        /// Lease ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<String>,
     },
-    /// Shows how long a lease lives.
+    /// Shows a lease's remaining time to live.
     Timetolive {
-        /// ID of the lease, in hexadecimal.
+        /// Lease ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<String>,
-        /// Show its keys, too.
+        /// Also show the attached keys.
         #[arg(long)]
         keys: bool,
     },
@@ -47,20 +47,16 @@ pub enum Lease {
     List,
     /// Keeps a lease alive until this command is stopped.
     KeepAlive {
-        /// ID of the lease, in hexadecimal.
+        /// Lease ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<String>,
-        /// Renew it only once.
+        /// Renew the lease once and exit.
         #[arg(long)]
         once: bool,
     },
 }
 
 impl Lease {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let out = &context.out;
         match self {
@@ -125,7 +121,7 @@ impl Lease {
     }
 }
 
-/// Renews a lease once, or until it has ended.
+/// Renews a lease once, or until it expires or is revoked.
 async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> Printed {
     let mut renewal = Renewal::open(client, id).await.map_err(connection)?;
     loop {
@@ -153,7 +149,7 @@ async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> 
     }
 }
 
-/// Reads the ID of a lease.
+/// Parses a lease ID.
 fn id([text]: &[String; 1]) -> Result<i64, Failure> {
     let id = go::parse_number(text, 16);
     id.map_err(|why| Failure::bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
@@ -163,7 +159,7 @@ fn connection(error: Error) -> Failure {
     Failure::call(Code::BadConnection, &error)
 }
 
-/// The pause between two renewals.
+/// The interval between renewals.
 fn pause(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }
@@ -200,8 +196,8 @@ fn time_to_live(out: &Printer, answer: &LeaseTimeToLiveResponse, keys: bool) -> 
     }
 }
 
-/// Prints an answer with ID and time to live. etcd's client has structs of its own for leases, whose fields are beside
-/// those of the header, and whose protobuf form is the header alone.
+/// Prints a response with an ID and TTL. etcd's client has its own lease structs, which flatten the
+/// header's fields in JSON and encode as just the header in protobuf.
 fn show(
     out: &Printer,
     header: Option<ResponseHeader>,
@@ -239,7 +235,7 @@ fn id_field(out: &Printer, id: i64) -> Printed {
     }
 }
 
-/// The fields of the header, followed by `fields`.
+/// Returns the header's fields followed by `fields`.
 fn flat(header: Option<ResponseHeader>, fields: Value) -> Value {
     let answer = LeaseKeepAliveResponse { header, ..<_>::default() };
     let mut all = value(&answer).get_mut("header").map_or(json!({}), Value::take);
@@ -248,7 +244,7 @@ fn flat(header: Option<ResponseHeader>, fields: Value) -> Value {
     all
 }
 
-/// Renews a lease.
+/// A keep-alive stream for one lease.
 struct Renewal {
     client: Rc<Client>,
     id: i64,
@@ -261,7 +257,7 @@ impl Renewal {
         Ok(Renewal { client: Rc::clone(client), id, stream })
     }
 
-    /// Renews it once. Its time to live is 0 if it has ended.
+    /// Renews the lease once. The returned TTL is 0 if it no longer exists.
     async fn renew(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
         loop {
             self.stream.send(&LeaseKeepAliveRequest { id: self.id }, false);
@@ -279,37 +275,30 @@ pub struct Session {
     client: Rc<Client>,
     renewal: Renewal,
     ttl: i64,
-    /// Its ID.
     pub lease: i64,
 }
 
 impl Session {
-    /// Makes a lease.
-    ///
-    /// # Errors
-    /// The server refuses it, or cannot be reached.
+    /// Grants a new lease.
     pub async fn new(client: &Rc<Client>, ttl: i64) -> Result<Session, Error> {
         let granted = client.call(&LeaseGrantRequest { ttl, id: 0 }).await?;
         let renewal = Renewal::open(client, granted.id).await?;
         Ok(Session { client: Rc::clone(client), renewal, ttl: granted.ttl, lease: granted.id })
     }
 
-    /// Keeps the lease alive. Ends when it has expired.
+    /// Keeps the lease alive. Returns once it has expired or cannot be renewed.
     pub async fn keep(&mut self) {
         while self.ttl > 0 {
             sleep(pause(self.ttl)).await;
-            let patience = Duration::from_secs(u64::try_from(self.ttl).unwrap_or_default());
-            match tokio::time::timeout(patience, self.renewal.renew()).await {
+            let timeout = Duration::from_secs(u64::try_from(self.ttl).unwrap_or_default());
+            match tokio::time::timeout(timeout, self.renewal.renew()).await {
                 Ok(Ok(answer)) => self.ttl = answer.ttl,
                 Ok(Err(_)) | Err(_) => return,
             }
         }
     }
 
-    /// Ends the lease, with all that is attached to it.
-    ///
-    /// # Errors
-    /// The server cannot be reached.
+    /// Revokes the lease, deleting its keys.
     pub async fn end(self) -> Result<(), Error> {
         self.client.call(&LeaseRevokeRequest { id: self.lease }).await.map(drop)
     }

@@ -1,4 +1,4 @@
-//! `hot` and `slow`: which keys have the most requests, and which requests were slow. Only cored knows that.
+//! `hot` and `slow`: the busiest keys and the slowest requests. Both work only with cored.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -15,28 +15,24 @@ use crate::flags::Context;
 use crate::print::{Format, Printed, size, table};
 use crate::{go, kv};
 
-/// Shows the keys with the most reads and writes a second, in about the last minute.
+/// Shows the keys with the most reads and writes per second over roughly the last minute.
 ///
-/// A line that ends with * stands for all keys with this prefix. A busy member counts a sample of its requests. Needs a user with the role
-/// root, if authentication is enabled.
+/// A trailing * means all keys with that prefix. A busy member samples its requests. Requires the
+/// root role if authentication is enabled.
 #[derive(Args, Debug)]
 pub struct Hot {
     /// Show only keys with this prefix.
     #[arg(default_value = "", hide_default_value = true)]
     prefix: OsString,
-    /// Lines of each table.
+    /// Maximum rows per table.
     #[arg(long, default_value_t = 20)]
     limit: usize,
-    /// Ask all members of the cluster, not only those of --endpoints.
+    /// Use all members of the cluster instead of --endpoints.
     #[arg(long)]
     cluster: bool,
 }
 
 impl Hot {
-    /// Adds up what the members have counted.
-    ///
-    /// # Errors
-    /// No member answers, or none accepts the user.
     pub async fn run(self, context: Context) -> Printed {
         let prefix = kv::bytes(&self.prefix);
         let prefix: String = prefix.iter().map(|byte| format!("%{byte:02x}")).collect();
@@ -62,7 +58,7 @@ impl Hot {
     }
 }
 
-/// The highest rates of the members together, in descending order.
+/// Sums the members' rates and returns the highest, in descending order.
 fn rates(pages: &[(String, Value)], kind: &str, limit: usize) -> Vec<Value> {
     let mut sums = HashMap::<String, Value>::new();
     for rate in pages.iter().flat_map(|(_, page)| page[kind].as_array().into_iter().flatten()) {
@@ -82,29 +78,26 @@ fn rates(pages: &[(String, Value)], kind: &str, limit: usize) -> Vec<Value> {
     sums.into_iter().map(|(_, rate)| rate).take(limit).collect()
 }
 
-/// Shows the slowest requests of the last hour, and where their time went.
+/// Shows the slowest requests of the last hour and where they spent their time.
 ///
-/// queue: other requests came first, or writes were held back. disk: until the record was durable. replication: until
-/// other members had it. read: reading keys. reply: sending a long answer. Requests that wait for something, such as
-/// lock and watch, do not count. Needs a user with the role root, if authentication is enabled.
+/// queue: waiting behind other requests or for write backpressure. disk: making the record durable.
+/// replication: waiting for other members. read: reading keys. reply: sending a large response.
+/// Requests that wait by design, such as lock and watch, are excluded. Requires the root role if
+/// authentication is enabled.
 #[derive(Args, Debug)]
 pub struct Slow {
-    /// Show only requests of the last DURATION.
+    /// Show only requests from the last DURATION.
     #[arg(long, value_parser = go::parse_duration, default_value = "1h", value_name = "DURATION")]
     since: Duration,
-    /// Number of requests.
+    /// Maximum number of requests to show.
     #[arg(long, default_value_t = 20)]
     limit: usize,
-    /// Ask all members of the cluster, not only those of --endpoints.
+    /// Use all members of the cluster instead of --endpoints.
     #[arg(long)]
     cluster: bool,
 }
 
 impl Slow {
-    /// Joins the lists of the members.
-    ///
-    /// # Errors
-    /// No member answers, or none accepts the user.
     pub async fn run(self, context: Context) -> Printed {
         let path = format!("/debug/slow?since={}&limit={}", self.since.as_secs_f64(), self.limit);
         let pages = pages(&context, self.cluster, &path).await?;
@@ -127,7 +120,7 @@ impl Slow {
     }
 }
 
-/// Shows requests from the page `/debug/slow`.
+/// Formats requests from `/debug/slow` as a table.
 #[must_use]
 pub fn slow_table(requests: &[Value]) -> String {
     let rows: Vec<_> = requests.iter().map(slow_row).collect();
@@ -162,11 +155,8 @@ fn slow_row(request: &Value) -> Vec<String> {
     ]
 }
 
-/// The pages of the given members, or of all, with their endpoints. Members that do not answer are left out, with a
-/// warning.
-///
-/// # Errors
-/// No member answers, or none accepts the user.
+/// Fetches `path` from each member, paired with its endpoint. Members that fail are skipped with a
+/// warning; it is an error only if all do.
 async fn pages(
     context: &Context,
     is_cluster: bool,
@@ -191,7 +181,7 @@ async fn pages(
     Ok(pages)
 }
 
-/// The keys of a line: one key, all with the same beginning, all, or a range.
+/// Formats a row's keys: a single key, a prefix, all keys, or a range.
 fn span(fields: &Value) -> String {
     let (key, end) = (bytes(&fields["key"]), bytes(&fields["range_end"]));
     match &end[..] {
@@ -210,7 +200,7 @@ fn number(value: &Value) -> f64 {
     value.as_f64().unwrap_or(0.0)
 }
 
-/// A time with three digits, such as `1.25 s`.
+/// Formats a duration with three significant digits, such as `1.25 s`.
 #[must_use]
 pub fn time(ms: f64) -> String {
     let (value, unit) = match ms {
@@ -233,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_of_members_are_added_up() {
+    fn rates_are_summed_across_members() {
         let rate = |key: &str, end: &str, reads: f64| {
             let encode = |text: &str| BASE64_STANDARD.encode(text);
             json!({"key": encode(key), "range_end": encode(end), "reads": reads, "writes": 1.0})

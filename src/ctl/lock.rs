@@ -1,4 +1,5 @@
-//! `lock` and `elect`, by the services of the server. Both hold a lease as long as they run.
+//! `lock` and `elect`, built on the server's lock and election services. Both hold a lease while
+//! they run.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -21,26 +22,23 @@ use crate::lease::Session;
 use crate::print::Printed;
 use crate::process::{run, stopped};
 
-/// Seconds until another candidate can lead after the process of the leader has died.
+/// Seconds after the leader's process dies until another candidate can take over.
 const ELECTION_TTL: i64 = 60;
 
 /// Holds a lock until this command is stopped, or while another command runs.
 #[derive(Args, Debug)]
 pub struct Lock {
-    /// Name of the lock, and a command to execute while it is held. The command has the lock's key in ETCD_LOCK_KEY
-    /// and its revision in ETCD_LOCK_REV.
+    /// Lock name, and a command to run while it is held. The command gets the lock's key in
+    /// ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV.
     #[arg(value_name = "NAME [-- COMMAND…]")]
     words: Vec<OsString>,
-    /// Seconds that the lock is held after this process has died.
+    /// Seconds until the lock is released if this process dies.
     #[arg(long, value_parser = go::parse_int, default_value = "10")]
     ttl: i64,
 }
 
 impl Lock {
-    /// Waits for the lock, holds it, and releases it.
-    ///
-    /// # Errors
-    /// [`Failure`], also with the exit code of the command.
+    /// Acquires, holds and releases the lock. A failing command's exit code is propagated.
     pub async fn run(self, context: Context) -> Printed {
         let [name, command @ ..] = &self.words[..] else {
             let text = "lock takes a lock name argument and an optional command to execute";
@@ -62,7 +60,7 @@ impl Lock {
             let mut child = Command::new(program);
             child.args(words).env("ETCD_LOCK_KEY", OsString::from_vec(lock.key.into()));
             child.env("ETCD_LOCK_REV", lock.header.unwrap_or_default().revision.to_string());
-            // While the command runs, signals are for it, and it keeps running if the lock is lost.
+            // Leave signals to the child command. It keeps running even if the lock is lost.
             let _signals = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
             or(run(child), async {
                 session.keep().await;
@@ -71,28 +69,24 @@ impl Lock {
             .await
         };
         let held = held.await;
-        // Deletes the key of the lock, too.
+        // This also deletes the lock's key.
         let released = session.end().await;
         held.and(released.map_err(Failure::from))
     }
 }
 
-/// Takes part in an election, or shows who leads.
+/// Campaigns in an election, or observes its leader.
 #[derive(Args, Debug)]
 pub struct Elect {
-    /// Name of the election, and what this candidate says while it leads.
+    /// Election name, and the value to publish while leading.
     #[arg(value_name = "NAME [PROPOSAL]")]
     words: Vec<OsString>,
-    /// Only show who leads, now and from now on.
+    /// Only observe the current and future leaders.
     #[arg(short, long)]
     listen: bool,
 }
 
 impl Elect {
-    /// Campaigns and leads until this command is stopped, or with `--listen` shows the leaders.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         match (&self.words[..], self.listen) {
             ([name], true) => observe(name, &context).await,
@@ -142,14 +136,14 @@ async fn campaign(name: &OsString, proposal: &OsString, context: &Context) -> Pr
     led.and(resigned.map_err(Failure::from))
 }
 
-/// Waits until the server grants a lock or the leadership. Keeps the lease alive meanwhile.
+/// Waits for the server to grant a lock or leadership, keeping the lease alive meanwhile.
 async fn wait<C: Call>(
     client: &Client,
     request: &C,
     session: &mut Session,
 ) -> Result<C::Answer, Failure> {
     let granted = async { Ok(client.call_patiently(request).await?) };
-    let ended = async {
+    let aborted = async {
         let stop = async {
             stopped().await?;
             Ok("context canceled")
@@ -161,7 +155,7 @@ async fn wait<C: Call>(
         let why: Result<_, Failure> = or(stop, expired).await;
         Err(Failure::new(Code::Error, why?))
     };
-    or(granted, ended).await
+    or(granted, aborted).await
 }
 
 async fn print_key(client: &Client, context: &Context, key: bytes::Bytes, lost: &str) -> Printed {

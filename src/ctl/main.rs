@@ -1,19 +1,19 @@
-//! `coredctl`, the command line tool: the commands of etcdctl and etcdutl, and more. It uses a running member only
-//! through its API. Under the name `etcdctl` or `etcdutl` it prints exactly what these print.
+//! `coredctl`, the command-line tool: a superset of etcdctl and etcdutl. It reaches running members
+//! only through their API. Invoked as `etcdctl` or `etcdutl`, it reproduces their output exactly.
 //!
 //! ```text
 //! args, flags          the command line
-//! client               calls members
-//! print, human         answers in the formats of etcdctl, and for people
-//! kv, txn, watch       commands for keys; pages and history read long ranges and old versions
+//! client               calls to members (in the library)
+//! print, human         output in etcdctl's formats, and human-readable output
+//! kv, txn, watch       key commands; pages and history read large ranges and old versions
 //! lease, lock          commands that hold a lease
 //! member, endpoint, cluster, users, mirror, check
-//! load, top, report    commands that show what members do
-//! follow               takes over from another cluster
-//! archive              keeps all changes of a cluster
-//! snapshot             commands for backups, which need no member
+//! load, top, report    diagnostics
+//! follow               standby status and takeover
+//! archive              continuous backup
+//! snapshot             backup commands; only save needs a running member
 //!   save, status, restore, verify
-//!   file               what all backup files have
+//!   file               shared handling of backup files
 //! ```
 
 mod failure;
@@ -70,7 +70,7 @@ use failure::{Code, Failure};
 use flags::{Context, Flags};
 use print::Printed;
 
-/// Talks to members of cored and of etcd, and makes, checks and restores backups.
+/// Command-line client for cored and etcd. Also creates, verifies and restores backups.
 #[derive(Parser)]
 #[command(name = "coredctl", version, infer_subcommands = true, args_override_self = true)]
 struct Line {
@@ -122,19 +122,19 @@ enum Command {
     Archive(archive::Archive),
     #[command(subcommand)]
     Check(check::Check),
-    /// Prints a script that completes commands in a shell.
+    /// Prints a shell completion script.
     Completion {
         /// The shell: bash, zsh, fish, powershell or elvish.
         #[arg(value_name = "SHELL")]
         words: Vec<String>,
     },
-    /// Shows the options that all commands have.
+    /// Shows the global options.
     Options,
     /// Shows the version.
     Version,
 }
 
-/// The name under which this program was called.
+/// The name this binary was invoked as.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Name {
     Coredctl,
@@ -167,14 +167,14 @@ fn main() -> ExitCode {
     let done = runtime.map_err(Failure::Io).and_then(|runtime| {
         let tasks = tokio::task::LocalSet::new();
         let done = runtime.block_on(tasks.run_until(run(name)));
-        // A command that was started may still run.
+        // Do not wait for a child command that is still running.
         runtime.shutdown_background();
         done
     });
     let failure = match done {
         Ok(()) => return ExitCode::SUCCESS,
-        // Standard output was closed, for instance by `head`. Shells show the same code for etcdctl, which SIGPIPE
-        // ends.
+        // Stdout was closed, for example by `head`. Shells report the same code when SIGPIPE kills
+        // etcdctl.
         Err(Failure::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             return ExitCode::from(141);
         }
@@ -198,15 +198,15 @@ async fn run(name: Name) -> Printed {
     let context = Context::new(flags, name != Name::Coredctl)?;
     let out = context.out.clone();
     let done = execute(command, context, name).await;
-    // Also show the output that was printed before a failure.
+    // Flush even on failure, so that earlier output is not lost.
     out.flush()?;
     done
 }
 
-/// Reads the command line. Prints the help, if it is requested.
+/// Parses the command line. Returns `None` after printing help or the version.
 fn parse(name: Name) -> Result<Option<Line>, Failure> {
     let mut command = Line::command().name(name.text()).bin_name(name.text());
-    // Only then, because the help would show the values.
+    // Only when needed, because it adds the values to the help output.
     if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
         command = flags::with_values(command);
     }

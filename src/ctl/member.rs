@@ -1,4 +1,4 @@
-//! `member`: the members of a cluster.
+//! `member`: cluster membership commands.
 
 use clap::Subcommand;
 use cored_proto::etcdserverpb::{
@@ -14,55 +14,51 @@ use crate::go;
 use crate::kv::{exactly, is_serializable};
 use crate::print::{Format, Printed, Printer, value};
 
-/// Commands for the members of a cluster.
+/// Manages cluster membership.
 #[derive(Subcommand, Debug)]
 pub enum Members {
-    /// Adds a member. Prints the variables to start it with.
+    /// Adds a member and prints the environment variables to start it with.
     Add {
         /// Name of the new member.
         #[arg(value_name = "NAME")]
         words: Vec<String>,
-        /// The URLs at which other members reach it.
+        /// The member's peer URLs.
         #[arg(long, default_value = "", hide_default_value = true, value_name = "URL,…")]
         peer_urls: String,
-        /// It does not vote until it is promoted.
+        /// Add it as a learner, which does not vote until promoted.
         #[arg(long)]
         learner: bool,
     },
     /// Removes a member.
     Remove {
-        /// ID of the member, in hexadecimal.
+        /// Member ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<String>,
     },
-    /// Changes the addresses of a member.
+    /// Updates a member's peer URLs.
     Update {
-        /// ID of the member, in hexadecimal.
+        /// Member ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<String>,
-        /// The URLs at which other members reach it.
+        /// The member's new peer URLs.
         #[arg(long, default_value = "", hide_default_value = true, value_name = "URL,…")]
         peer_urls: String,
     },
-    /// Lists all members: ID, status, name, peer URLs, client URLs, whether it is a learner.
+    /// Lists all members: ID, status, name, peer URLs, client URLs and learner flag.
     List {
-        /// l (linearizable) or s (serializable: may be old, but needs no majority).
+        /// l (linearizable) or s (serializable: may be stale, but needs no quorum).
         #[arg(long, default_value = "l")]
         consistency: String,
     },
-    /// Lets a learner vote.
+    /// Promotes a learner to a voting member.
     Promote {
-        /// ID of the member, in hexadecimal.
+        /// Member ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<String>,
     },
 }
 
 impl Members {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let out = &context.out;
         let cluster = |header: &Option<ResponseHeader>| header.unwrap_or_default().cluster_id;
@@ -164,7 +160,7 @@ fn urls(given: &str) -> Result<Vec<String>, Failure> {
     Ok(given.split(',').map(str::to_owned).collect())
 }
 
-/// Prints the answer of a change.
+/// Prints the response to a membership change.
 fn changed<A: Answer>(out: &Printer, text: &str, answer: &A) -> Printed {
     match out.format() {
         Format::Simple => out.line(format_args!("{text}")),
@@ -172,7 +168,7 @@ fn changed<A: Answer>(out: &Printer, text: &str, answer: &A) -> Printed {
     }
 }
 
-/// Prints an answer with members, whose IDs may be hexadecimal in JSON.
+/// Prints a response that lists members. With `--hex`, JSON IDs are hexadecimal.
 fn message<A: Answer>(out: &Printer, answer: &A) -> Printed {
     if !(out.is_hex() && out.format() == Format::Json) {
         return out.message(answer);

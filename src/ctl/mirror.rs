@@ -1,4 +1,4 @@
-//! `make-mirror`: copies keys to another cluster, and all later changes. With `--exact`, the other cluster has the same
+//! `make-mirror`: copies keys and all later changes to another cluster. `--exact` also preserves
 //! revisions.
 
 mod exact;
@@ -26,62 +26,59 @@ use crate::watch::{Feed, is_delete};
 use crate::{go, kv};
 use exact::Exact;
 
-/// Copies keys to another cluster, and all changes from then on.
+/// Copies keys and all later changes to another cluster.
 ///
-/// With --exact, the other cluster must be a copy of this one, and nothing else may write to it. Then it has the same
-/// revisions, leases and compactions, and can take over.
+/// With --exact, the destination must start as a copy of this cluster and have no other writers. It
+/// then keeps the same revisions, leases and compactions, and can take over.
 #[derive(Args, Debug)]
 pub struct MakeMirror {
-    /// A member of the other cluster.
+    /// A member of the destination cluster.
     #[arg(value_name = "HOST:PORT")]
     words: Vec<String>,
-    /// Copy only keys that begin so.
+    /// Copy only keys with this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
     /// Copy only the changes since this revision.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true)]
     rev: i64,
-    /// Maximum number of changes in a transaction.
+    /// Maximum number of changes per transaction.
     #[arg(long, default_value_t = 128)]
     max_txn_ops: usize,
-    /// Replace --prefix by this.
+    /// Replace --prefix with this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     dest_prefix: String,
-    /// Leave --prefix out.
+    /// Strip --prefix from the keys.
     #[arg(long)]
     no_dest_prefix: bool,
     /// Keep the same revisions, leases and compactions.
     #[arg(long, conflicts_with_all = ["prefix", "rev", "dest_prefix", "no_dest_prefix"])]
     exact: bool,
-    /// When the other cluster is up to date: refuse all writes to this one, compare both, and end.
+    /// Once the destination has caught up, block writes to this cluster, compare both, and exit.
     #[arg(long, requires = "exact")]
     take_over: bool,
-    /// CA certificates for the other cluster.
+    /// CA bundle for verifying the destination.
     #[arg(long, value_name = "FILE")]
     dest_cacert: Option<PathBuf>,
-    /// Client certificate for the other cluster.
+    /// Client certificate for the destination.
     #[arg(long, value_name = "FILE")]
     dest_cert: Option<PathBuf>,
-    /// Key of --dest-cert.
+    /// Private key for --dest-cert.
     #[arg(long, value_name = "FILE")]
     dest_key: Option<PathBuf>,
-    /// With =false: use TLS for the other cluster, also without a certificate.
+    /// Set to false to use TLS for the destination even without a certificate.
     #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
         require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
     dest_insecure_transport: bool,
-    /// User of the other cluster.
+    /// User to authenticate as on the destination.
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     dest_user: Option<String>,
-    /// Password of --dest-user.
+    /// Password for --dest-user.
     #[arg(long, value_name = "PASSWORD")]
     dest_password: Option<String>,
 }
 
 impl MakeMirror {
-    /// Copies until it is stopped.
-    ///
-    /// # Errors
-    /// [`Failure`], always.
+    /// Mirrors until interrupted or until an error occurs.
     pub async fn run(mut self, context: Context) -> Printed {
         let [endpoint] = kv::exactly(&self.words, "make-mirror takes one destination argument")?;
         if self.no_dest_prefix && !self.dest_prefix.is_empty() {
@@ -107,7 +104,7 @@ impl MakeMirror {
             endpoints,
             login: login(self.dest_user.take(), self.dest_password.take(), prompt)?,
             token: None,
-            // The source has accepted these values; only the destination may reject them.
+            // The source accepted these values, so leave any size limit to the destination.
             send_bytes_max: cored::sizes::MESSAGE_BYTES_MAX,
             ..source.settings().clone()
         });
@@ -155,7 +152,7 @@ impl MakeMirror {
                 };
                 return Err(Failure::new(Code::Error, text));
             }
-            // Copy the changes of one transaction in one transaction, if it is not too long.
+            // Copy each revision in one transaction, unless it has too many changes.
             let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
             for changes in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
                 for changes in changes.chunks(self.max_txn_ops.max(1)) {
@@ -177,7 +174,7 @@ impl MakeMirror {
         RequestOp { request: Some(request) }
     }
 
-    /// The key in the other cluster.
+    /// Maps a source key to its destination key.
     fn key(&self, key: &Bytes) -> Bytes {
         [self.dest_prefix.as_bytes(), &key[self.prefix.len()..]].concat().into()
     }

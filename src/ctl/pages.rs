@@ -1,4 +1,4 @@
-//! Reads long ranges in parts, all at the same revision, so that only one part is in memory.
+//! Reads a large range page by page at a single revision, holding only one page in memory.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb::RangeRequest;
@@ -6,25 +6,25 @@ use cored_proto::mvccpb::KeyValue;
 
 use crate::client::{Client, Error};
 
-/// The gRPC code for a response that is too large.
+/// The gRPC code for an oversized response.
 const RESOURCE_EXHAUSTED: u32 = 8;
 
-/// Keys of a part without values.
+/// Page size for keys-only reads.
 const KEYS: i64 = 1000;
 
-/// The keys of a range, in order.
+/// Iterates over a range's keys in order.
 pub struct Pages<'a> {
     client: &'a Client,
     request: RangeRequest,
     has_more: bool,
-    /// The rest of the last part, backwards.
+    /// The rest of the current page, reversed.
     rest: Vec<KeyValue>,
-    /// The revision of the whole range. Known after the first part.
+    /// The revision being read. Known after the first page.
     pub revision: i64,
 }
 
 impl<'a> Pages<'a> {
-    /// Reads the range at this revision; 0 is the newest. With `keys_only` there are no values.
+    /// Reads the range at `revision`, where 0 means the latest.
     #[must_use]
     pub fn new(
         client: &'a Client,
@@ -32,20 +32,17 @@ impl<'a> Pages<'a> {
         revision: i64,
         keys_only: bool,
     ) -> Pages<'a> {
-        // Values may have 1.5 MiB each.
+        // Use smaller pages with values, which can be 1.5 MiB each.
         let limit = if keys_only { KEYS } else { KEYS / 10 };
         let request = RangeRequest { key, range_end, revision, limit, keys_only, ..<_>::default() };
         Pages { client, request, has_more: true, rest: Vec::new(), revision }
     }
 
-    /// The next key.
-    ///
-    /// # Errors
-    /// Also if the revision was compacted in the meantime.
+    /// Returns the next key. Fails if the revision has been compacted in the meantime.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         while self.rest.is_empty() && self.has_more {
             let answer = match self.client.call(&self.request).await {
-                // With large values, a page can exceed the size of a message or take too long.
+                // With large values, a page can exceed the message size limit or time out.
                 Err(
                     Error::TooLong { .. }
                     | Error::Deadline { last: None }
@@ -63,7 +60,7 @@ impl<'a> Pages<'a> {
             self.has_more = answer.more;
             self.rest = answer.kvs;
             if let Some(last) = self.rest.last() {
-                // The first key that can follow.
+                // Continue just after the last key.
                 self.request.key = [&last.key[..], b"\0"].concat().into();
             }
             self.rest.reverse();

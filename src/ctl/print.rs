@@ -1,5 +1,5 @@
-//! Prints answers in the formats of etcdctl, and for people on a terminal. This file has the formats that several
-//! commands use. Formats of a single command are in the file of that command.
+//! Prints responses in etcdctl's formats, or in human-readable form on a terminal. Only formats
+//! shared by several commands are here; the rest live with their command.
 
 mod json;
 mod table;
@@ -20,16 +20,15 @@ use crate::client::Answer;
 use crate::failure::{Code, Failure};
 use crate::{go, human};
 
-/// The output formats.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// A few lines.
+    /// Plain text.
     Simple,
-    /// As `Simple`, but values are made readable.
+    /// Like `Simple`, with human-readable values.
     Terminal,
-    /// One line for each field.
+    /// One line per field.
     Fields,
-    /// The message as JSON, in one line.
+    /// Single-line JSON.
     Json,
     /// The encoded message.
     Protobuf,
@@ -37,22 +36,21 @@ pub enum Format {
     Table,
 }
 
-/// The result of everything that prints.
 pub type Printed = Result<(), Failure>;
 
-/// Prints to standard output. Clones have the same buffer.
+/// Prints to stdout. Clones share one buffer.
 #[derive(Clone, Debug)]
 pub struct Printer {
     format: Format,
     hex: bool,
     value_only: bool,
-    /// Whether standard output is a terminal, which names chosen by others must not change.
+    /// Stdout is a terminal, so control characters in untrusted text must be escaped.
     guards: bool,
     out: Rc<RefCell<BufWriter<Stdout>>>,
 }
 
 impl Printer {
-    /// With `hex`, bytes and IDs are hexadecimal.
+    /// With `hex`, bytes and IDs are printed in hexadecimal.
     #[must_use]
     pub fn new(format: Format, hex: bool) -> Printer {
         let guards = io::stdout().is_terminal();
@@ -61,22 +59,20 @@ impl Printer {
         Printer { format, hex, value_only: false, guards, out }
     }
 
-    /// The format. Most commands print the same for people and for scripts, so `Terminal` is `Simple` here.
+    /// The output format, with `Terminal` reported as `Simple` because most commands treat them
+    /// alike.
     #[must_use]
     pub fn format(&self) -> Format {
         if self.format == Format::Terminal { Format::Simple } else { self.format }
     }
 
-    /// Whether the output is for a person at a terminal, and not for a script.
+    /// Whether the output is for a human rather than a script.
     #[must_use]
     pub fn is_terminal(&self) -> bool {
         self.format == Format::Terminal
     }
 
-    /// Prints only values from now on, without keys.
-    ///
-    /// # Errors
-    /// The format is not `simple`.
+    /// Omits keys from now on. Fails unless the format is `simple`.
     pub fn only_values(&mut self) -> Printed {
         if self.format() != Format::Simple {
             let text = "print-value-only is only for `--write-out=simple`";
@@ -86,10 +82,6 @@ impl Printer {
         Ok(())
     }
 
-    /// Prints a line.
-    ///
-    /// # Errors
-    /// Standard output cannot be written. All methods return this error.
     pub fn line(&self, text: Arguments<'_>) -> Printed {
         if self.guards {
             return self.text(format!("{text}\n").as_bytes());
@@ -100,7 +92,7 @@ impl Printer {
         Ok(())
     }
 
-    /// Prints text. On a terminal, characters that could change it are escaped.
+    /// Prints text, escaping control characters on a terminal.
     pub fn text(&self, text: &[u8]) -> Printed {
         match self.guards {
             true => self.bytes(human::plain(&String::from_utf8_lossy(text)).as_bytes()),
@@ -108,20 +100,16 @@ impl Printer {
         }
     }
 
-    /// Prints bytes as they are.
+    /// Prints bytes unescaped.
     pub fn bytes(&self, bytes: &[u8]) -> Printed {
         Ok(self.out.borrow_mut().write_all(bytes)?)
     }
 
-    /// Hands everything over to the system.
     pub fn flush(&self) -> Printed {
         Ok(self.out.borrow_mut().flush()?)
     }
 
-    /// Prints an answer in the formats that are the same for all messages.
-    ///
-    /// # Errors
-    /// The answer has no other format.
+    /// Prints a response as JSON or protobuf. Fails for any other format.
     pub fn message<A: Answer>(&self, answer: &A) -> Printed {
         match self.format {
             Format::Json => self.json(&value(answer)),
@@ -130,7 +118,7 @@ impl Printer {
         }
     }
 
-    /// Prints an answer that is only one line for people, and only has a header.
+    /// Prints a response that has only a header. The simple format prints `text` instead.
     pub fn done<A: Answer>(
         &self,
         text: Arguments<'_>,
@@ -144,17 +132,16 @@ impl Printer {
         }
     }
 
-    /// Prints JSON in one line.
+    /// Prints single-line JSON.
     pub fn json(&self, value: &Value) -> Printed {
         self.line(format_args!("{}", json::text(value)))
     }
 
-    /// Prints a table.
     pub fn table(&self, names: &[&str], rows: &[Vec<String>]) -> Printed {
         self.text(table(names, rows).as_bytes())
     }
 
-    /// The error for a format that an answer does not have.
+    /// The error for a format that the command does not support.
     #[must_use]
     pub fn unsupported(&self) -> Failure {
         let format = match self.format {
@@ -167,7 +154,7 @@ impl Printer {
         Failure::new(Code::BadFeature, format!("{format} not supported as output format"))
     }
 
-    /// Prints keys and values.
+    /// Prints a range response.
     pub fn range(&self, answer: &RangeResponse) -> Printed {
         match self.format() {
             Format::Simple => answer.kvs.iter().try_for_each(|kv| self.pair(kv)),
@@ -181,7 +168,7 @@ impl Printer {
         }
     }
 
-    /// Prints key and value in lines.
+    /// Prints a key and its value on separate lines.
     pub fn pair(&self, kv: &KeyValue) -> Printed {
         if self.is_terminal() && !self.hex {
             return self.bytes(human::pair(kv, self.value_only).as_bytes());
@@ -200,7 +187,7 @@ impl Printer {
         line(&kv.value)
     }
 
-    /// Prints the fields of a key, each with `prefix` before its name.
+    /// Prints a key in `fields` format, prefixing each field name with `prefix`.
     pub fn fields(&self, prefix: &str, kv: &KeyValue) -> Printed {
         let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
         self.line(format_args!("\"{prefix}Key\" : {}", go::quoted(key)))?;
@@ -214,7 +201,7 @@ impl Printer {
         }
     }
 
-    /// Prints the fields of a header.
+    /// Prints a response header in `fields` format.
     pub fn header(&self, header: Option<&ResponseHeader>) -> Printed {
         let header = header.copied().unwrap_or_default();
         self.id("ClusterID", header.cluster_id)?;
@@ -225,7 +212,7 @@ impl Printer {
         self.line(format_args!("\"RaftTerm\" : {}", header.raft_term))
     }
 
-    /// Prints the field of an ID.
+    /// Prints an ID in `fields` format.
     pub fn id(&self, name: &str, id: u64) -> Printed {
         match self.hex {
             true => self.line(format_args!("\"{name}\" : {id:x}")),
@@ -233,7 +220,6 @@ impl Printer {
         }
     }
 
-    /// Whether IDs are hexadecimal.
     #[must_use]
     pub fn is_hex(&self) -> bool {
         self.hex

@@ -1,4 +1,4 @@
-//! Signals that stop this process, and commands that it executes.
+//! Termination signals and child processes.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Command;
@@ -10,9 +10,6 @@ use crate::failure::{Code, Failure};
 use crate::print::Printed;
 
 /// Waits for SIGINT or SIGTERM.
-///
-/// # Errors
-/// Signals cannot be received.
 pub async fn stopped() -> std::io::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -20,14 +17,12 @@ pub async fn stopped() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Executes a command, while connections stay alive. The exit code of the failure is that of the command.
-///
-/// # Errors
-/// It cannot be started, or fails.
+/// Runs a command without blocking the runtime, so connections stay alive. A failure carries the
+/// command's exit code.
 pub async fn run(mut command: Command) -> Printed {
     let program = command.get_program().to_owned();
-    let ended = tokio::task::spawn_blocking(move || command.status()).await;
-    let status = match ended.expect("it does not panic") {
+    let joined = tokio::task::spawn_blocking(move || command.status()).await;
+    let status = match joined.expect("waiting for the child does not panic") {
         Ok(status) => status,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             let text = format!("exec: {program:?}: executable file not found in $PATH");

@@ -1,10 +1,10 @@
-//! `report`: one archive that shows the state of a cluster to somebody else. Its first file says in plain words what
-//! stands out.
+//! `report`: bundles a cluster's diagnostics into one archive. The first file summarizes any
+//! problems in plain language.
 //!
 //! ```text
-//! verdict    finds what stands out
-//! machine    what this machine tells: its state, and the ends of the logs of its members
-//! archive    the format of the file
+//! verdict    detects problems
+//! machine    this machine's state, and the log tails of its members
+//! archive    writes the .tar.gz file
 //! ```
 
 mod archive;
@@ -31,38 +31,36 @@ use crate::top::{self, Sample};
 use archive::Archive;
 use verdict::{Facts, verdict};
 
-/// Time between the two readings of the metrics, from which rates are computed.
-const BETWEEN: Duration = Duration::from_secs(2);
+/// Interval between the two metric samples that rates are computed from.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Slow requests of each member.
+/// Maximum slow requests per member.
 const SLOW_MAX: usize = 50;
 
-/// Writes an archive that shows the state of a cluster, for a colleague or for a bug report.
+/// Writes a diagnostic archive of a cluster, for a colleague or a bug report.
 ///
-/// The first page says what stands out. The archive has versions, flags, health, metrics, slow requests, the state of this
-/// machine, and the ends of the logs of the members on this machine. It has names, addresses and paths, but no keys, values
-/// or passwords.
+/// The first page summarizes any problems. The archive contains versions, flags, health, metrics,
+/// slow requests, this machine's state, and recent logs of the members running on it. It includes
+/// names, addresses and paths, but no keys, values or passwords.
 #[derive(Args, Debug)]
 pub struct Report {
     /// The file to write [default: cored-report-TIME.tar.gz].
     file: Option<PathBuf>,
-    /// Also add the end of this log, for instance one that `kubectl logs` has written.
+    /// Also include the tail of this log file, such as the output of `kubectl logs`.
     #[arg(long, value_name = "FILE")]
     log: Vec<PathBuf>,
 }
 
 impl Report {
-    /// Asks all members at the same time, and writes what they have answered.
-    ///
-    /// # Errors
-    /// The file cannot be written. Members that do not answer are a part of the report.
+    /// Queries all members concurrently and writes the archive. An unreachable member is reported,
+    /// not an error.
     pub async fn run(self, context: Context) -> Printed {
         let client = context.client()?;
         let members = client.call(&MemberListRequest::default()).await;
         let members = members.map(|answer| answer.members).unwrap_or_default();
         let get = AlarmRequest { action: AlarmAction::Get.into(), ..<_>::default() };
         let alarms = client.call(&get).await.unwrap_or_default();
-        let asked: Vec<_> = targets(&client, &members)
+        let pending: Vec<_> = targets(&client, &members)
             .await
             .into_iter()
             .map(|(name, endpoint)| {
@@ -70,14 +68,14 @@ impl Report {
             })
             .collect();
         let mut found = Vec::new();
-        for asked in asked {
-            found.push(asked.await.expect("it does not panic"));
+        for pending in pending {
+            found.push(pending.await.expect("the query task does not panic"));
         }
 
         let time = machine::time();
         let first = first_page(&time, &members, &alarms, &found);
-        let folder = format!("cored-report-{}", time.replace([' ', ':'], "-"));
-        let mut archive = Archive::new(&folder);
+        let directory = format!("cored-report-{}", time.replace([' ', ':'], "-"));
+        let mut archive = Archive::new(&directory);
         archive.add("report.txt", first.as_bytes());
         for Found { facts, pages, .. } in &found {
             for (name, page) in pages {
@@ -90,15 +88,15 @@ impl Report {
         for (name, log) in machine::logs(&command_lines, &self.log)? {
             archive.add(&format!("logs/{name}"), log.as_bytes());
         }
-        let path = self.file.unwrap_or_else(|| format!("{folder}.tar.gz").into());
+        let path = self.file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
         archive.write(&path).map_err(Failure::file(&path))?;
         let (verdict, _) = first.split_once("\n\nMembers\n").unwrap_or((&first, ""));
         context.out.line(format_args!("{verdict}\n\nWrote {}", path.display()))
     }
 }
 
-/// The name and the endpoint of each member. A member that was given by `--endpoints` is asked there, since its own URLs
-/// may not be reachable from here.
+/// Returns each member's name and endpoint. Prefers `--endpoints`, because a member's advertised
+/// URLs may be unreachable from here.
 async fn targets(client: &Client, members: &[Member]) -> Vec<(String, String)> {
     let mut given = Vec::new();
     for endpoint in &client.settings().endpoints {
@@ -117,16 +115,16 @@ async fn targets(client: &Client, members: &[Member]) -> Vec<(String, String)> {
         "" => format!("{:x}", member.id),
         name => name.to_owned(),
     };
-    // A member that was added and has not started yet has no URL.
+    // A member that was added but has not started has no URL.
     members.iter().map(|member| (name(member), endpoint(member).unwrap_or_default())).collect()
 }
 
-/// What a member has answered.
+/// Everything collected from one member.
 struct Found {
     facts: Facts,
     command_line: Vec<String>,
     slow: Vec<Value>,
-    /// Its pages, by their names in the archive.
+    /// File names and contents for the archive.
     pages: Vec<(&'static str, String)>,
 }
 
@@ -154,7 +152,7 @@ impl Found {
         }
         let before =
             page(&client, "/metrics").await.map(|page| Sample::parse(&page, Instant::now()));
-        tokio::time::sleep(BETWEEN).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         if let (Some(before), Some(page)) = (before, page(&client, "/metrics").await) {
             found.facts.round_trips = verdict::round_trips(&page);
             found.facts.samples = Some((before, Sample::parse(&page, Instant::now())));
@@ -167,12 +165,12 @@ impl Found {
         }
         if let Ok(variables) = client.json("/debug/vars").await {
             let words = variables["cmdline"].as_array().into_iter().flatten();
-            // etcd shows its passwords there.
+            // etcd exposes its passwords here.
             found.command_line =
                 without_secrets(words.filter_map(Value::as_str).map(str::to_owned));
             found.pages.push(("flags.txt", format!("{}\n", found.command_line.join("\n"))));
         }
-        // Only cored has this page, and only for the user root.
+        // Only cored serves this, and only to root.
         if let Ok(mut page) = client.json(&format!("/debug/slow?limit={SLOW_MAX}")).await {
             for request in page["requests"].as_array_mut().into_iter().flatten() {
                 request["key"] = "".into();
@@ -186,7 +184,7 @@ impl Found {
     }
 }
 
-/// The content of a page. `None` if the member does not have it.
+/// Fetches the body of `path`, or `None` on any failure.
 async fn page(client: &Client, path: &str) -> Option<String> {
     let page = client.page(path).await.ok()?;
     let (head, body) = page.split_once("\r\n\r\n")?;

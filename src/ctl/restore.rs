@@ -1,7 +1,8 @@
-//! `snapshot restore`: makes the data directory of a new member from a backup of cored or of etcd, or from an archive: then
-//! the changes after the backup are merged with it, key by key.
+//! `snapshot restore`: creates a new member's data directory from a cored or etcd backup. When
+//! restoring from an archive, the later changes are merged into the backup key by key.
 //!
-//! Keys keep their revisions. Cluster and member are new. Existing files are never changed.
+//! Keys keep their revisions, but the cluster and member IDs are new. Existing files are never
+//! modified.
 
 use std::path::{Path, PathBuf};
 
@@ -17,28 +18,26 @@ use cored::mvcc::base::BlockRef;
 use cored::mvcc::build::{Builder, Sink as _};
 use cored::storage::restore::{Beginning, Blocks, Restored, restore as make};
 
-/// Higher revisions are refused. No real store reaches them, and a store that begins there could run out of revisions.
+/// Higher revisions are rejected. No real store reaches them, and one that started there could
+/// overflow.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
-/// Options of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Accepts a backup with a wrong checksum, or without one.
+    /// Accepts a backup with a wrong or missing checksum.
     pub skip_hash_check: bool,
     /// Added to the revision.
     pub bump_revision: u64,
     /// Marks everything up to the increased revision as compacted. Required with `bump_revision`.
     pub mark_compacted: bool,
-    /// Leaves users and roles out.
+    /// Omits users and roles.
     pub without_auth: bool,
-    /// `--wal-dir`, if it is given. It must not exist.
+    /// `--wal-dir`, which must not exist yet.
     pub wal_dir: Option<PathBuf>,
 }
 
-/// Makes the data directory `config.data_dir` from the backup, and from the changes `later`, which may be none.
-///
-/// # Errors
-/// [`Failure`]. The new directory is removed then.
+/// Creates `config.data_dir` from the backup and the possibly empty `later` changes. Removes the
+/// new directory on failure.
 pub fn restore(
     file: &BackupFile,
     later: Later<'_>,
@@ -49,12 +48,12 @@ pub fn restore(
         // etcd's message.
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
     }
-    refuse_occupied(config, options)?;
+    ensure_unoccupied(config, options)?;
     if !file.has_checksum() && !options.skip_hash_check {
         let text = "snapshot missing hash but --skip-hash-check=false";
         return Err(Failure::Refused(text.into()));
     }
-    // Other moments of an archive are other clusters.
+    // Different restore points of one archive must yield different clusters.
     let mark = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
     let beginning = |backup: &Backup| {
         let (at, compacted) = (backup.revision, backup.control.compacted);
@@ -80,7 +79,7 @@ pub fn restore(
     }
 }
 
-fn refuse_occupied(config: &Config, options: &Options) -> Result<(), Failure> {
+fn ensure_unoccupied(config: &Config, options: &Options) -> Result<(), Failure> {
     let path = &config.data_dir;
     let is_empty = || std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
     if path.symlink_metadata().is_ok() && !is_empty() {
@@ -95,8 +94,8 @@ fn refuse_occupied(config: &Config, options: &Options) -> Result<(), Failure> {
     }
 }
 
-/// Applies later changes and the options to the state of the backup. Leases without keys that have ended since the backup
-/// end again.
+/// Applies the later changes and the options to the backup's state. Keyless leases that were
+/// revoked after the backup are restored, and expire again.
 fn changed(mut backup: Backup, later: &Later<'_>, options: &Options) -> Result<Backup, Failure> {
     backup.revision = backup.revision.max(later.revision);
     for (lease, logged) in later.leases.iter() {
@@ -108,7 +107,7 @@ fn changed(mut backup: Backup, later: &Later<'_>, options: &Options) -> Result<B
         backup.control.auth = Default::default();
     }
     let bumped = backup.bumped(options.bump_revision).filter(|b| b.revision < REVISION_MAX);
-    bumped.ok_or_else(|| Failure::Refused("no store has so large a revision".into()))
+    bumped.ok_or_else(|| Failure::Refused("the resulting revision is too large".into()))
 }
 
 fn from_etcd(
@@ -146,8 +145,8 @@ fn merged(
     })
 }
 
-/// Builds blocks from the keys of a backup, which `next` returns in order with all their versions, and from those of
-/// `later`. After the last key, `next` returns no versions.
+/// Builds blocks by merging `later` with the backup's keys. `next` yields each key's versions in
+/// key order, and no versions at the end.
 fn build<'a>(
     mut later: Later<'a>,
     compacted: Revision,
@@ -156,10 +155,10 @@ fn build<'a>(
     mut next: impl FnMut(&mut Vec<VersionRef<'a>>) -> Result<(), Failure>,
 ) -> Result<Vec<BlockRef>, Failure> {
     let mut builder = Builder::new(blocks, compacted);
-    let (mut of_backup, mut versions) = (Vec::new(), Vec::new());
-    next(&mut of_backup)?;
+    let (mut backup_versions, mut versions) = (Vec::new(), Vec::new());
+    next(&mut backup_versions)?;
     loop {
-        let key = of_backup.first().map(|version| version.key);
+        let key = backup_versions.first().map(|version| version.key);
         let first = match (key, later.key()) {
             (Some(key), Some(changed)) => key.min(changed),
             (key, changed) => match key.or(changed) {
@@ -169,8 +168,8 @@ fn build<'a>(
         };
         versions.clear();
         if key == Some(first) {
-            versions.append(&mut of_backup);
-            next(&mut of_backup)?;
+            versions.append(&mut backup_versions);
+            next(&mut backup_versions)?;
         }
         if later.key() == Some(first) {
             later.next_into(&mut versions);

@@ -1,6 +1,6 @@
-//! `snapshot save`: downloads a backup from a running member of cored or of etcd.
+//! `snapshot save`: downloads a backup from a running cored or etcd member.
 //!
-//! The file gets its name only when it is complete, its checksum is correct, and it is durable.
+//! The file gets its final name only once it is complete, verified and durable.
 
 use std::path::Path;
 
@@ -10,11 +10,8 @@ use super::client::Client;
 use super::failure::Failure;
 use super::file;
 
-/// Downloads a backup from the member of `client` to the file `path`, which is replaced if it exists.
-/// Returns the storage version of the server, which is empty if an older one does not send it.
-///
-/// # Errors
-/// [`Failure`]. An incomplete file is never left at `path`.
+/// Downloads a backup to `path`, replacing any existing file. Returns the server's storage version,
+/// which is empty for older servers.
 pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String, Failure> {
     let (part, file) = file::begin(path)?;
     let version = snapshot::download(client, format, &file).await.map_err(|error| match error {

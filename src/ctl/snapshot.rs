@@ -1,4 +1,4 @@
-//! The command line of `snapshot`. The other modules do the work.
+//! Argument parsing for `snapshot`. The work is done in `save`, `status`, `restore` and `verify`.
 
 use std::path::PathBuf;
 
@@ -17,35 +17,31 @@ use crate::kv::exactly;
 use crate::print::Printed;
 use crate::{Name, restore, save, status, verify};
 
-/// Commands for backups.
+/// Manages backups.
 #[derive(Subcommand, Debug)]
 pub enum Snapshot {
     /// Saves a backup of a running member to FILE, in etcd's format.
     Save {
-        /// The file to make.
+        /// The file to create.
         #[arg(value_name = "FILE")]
         words: Vec<PathBuf>,
-        /// Use cored's own format, which is faster for a large store. etcd cannot read it.
+        /// Use cored's native format, which is faster for a large store but unreadable by etcd.
         #[arg(long)]
         native: bool,
     },
-    /// Checks a backup and shows its revision, keys and size.
+    /// Verifies a backup and shows its revision, key count and size.
     Status {
-        /// The backup.
+        /// The backup file.
         #[arg(value_name = "FILE")]
         words: Vec<PathBuf>,
     },
-    /// Makes the data directory of a new member from a backup of cored or of etcd, or from an archive.
+    /// Creates a new member's data directory from a cored or etcd backup, or from an archive.
     Restore(Box<Restore>),
-    /// Checks every byte of a backup, or of the data directory of a stopped member.
+    /// Verifies every byte of a backup or of a stopped member's data directory.
     Verify(Verify),
 }
 
 impl Snapshot {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context, name: Name) -> Printed {
         let out = &context.out;
         match self {
@@ -63,8 +59,8 @@ impl Snapshot {
                     true => tokio::time::timeout(client.settings().command_timeout, save).await,
                     false => Ok(save.await),
                 };
-                let late = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
-                let version = saved.map_err(late)??;
+                let timed_out = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
+                let version = saved.map_err(timed_out)??;
                 out.line(format_args!("Snapshot saved at {}", file.display()))?;
                 match version.as_str() {
                     "" => Ok(()),
@@ -91,25 +87,25 @@ impl Snapshot {
     }
 }
 
-/// Makes a data directory from a backup.
+/// Creates a data directory from a backup.
 #[derive(Args, Debug)]
 pub struct Restore {
-    /// The backup.
+    /// The backup file.
     #[arg(required_unless_present = "archive")]
     file: Option<PathBuf>,
-    /// A directory of `coredctl archive`, instead of a backup.
+    /// Restore from a `coredctl archive` directory instead of a backup file.
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     archive: Option<PathBuf>,
-    /// Restore the state of the archive at this time, such as 2026-12-24T02:15:00Z [default: its end].
+    /// Restore the archive to this time, such as 2026-12-24T02:15:00Z [default: latest].
     #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "archive")]
     at: Option<i64>,
-    /// Restore this revision of the archive.
+    /// Restore the archive to this revision.
     #[arg(long, requires = "archive", conflicts_with = "at")]
     revision: Option<i64>,
-    /// The directory to make [default: the member's name with ".etcd"].
+    /// The directory to create [default: NAME.etcd].
     #[arg(long)]
     data_dir: Option<String>,
-    /// Directory for the member's logs, if not in the data directory. It must not exist.
+    /// WAL directory, if not in the data directory. It must not exist.
     #[arg(long)]
     wal_dir: Option<String>,
     /// The member's name.
@@ -121,42 +117,42 @@ pub struct Restore {
     /// A token that distinguishes clusters with the same members.
     #[arg(long)]
     initial_cluster_token: Option<String>,
-    /// The URLs at which other members reach this one.
+    /// The peer URLs to advertise.
     #[arg(long)]
     initial_advertise_peer_urls: Option<String>,
     /// Number of lanes. It cannot be changed later.
     #[arg(long)]
     lanes: Option<String>,
-    /// Accept a file without a valid checksum, such as a copy from a data directory of etcd.
+    /// Accept a file without a valid checksum, such as one copied from an etcd data directory.
     #[arg(long)]
     skip_hash_check: bool,
-    /// Increase the revision by this number, so that it is higher than all that clients have seen.
+    /// Increase the revision by this amount, so that it exceeds any that clients have seen.
     #[arg(long, default_value_t = 0)]
     bump_revision: u64,
     /// Mark everything up to the increased revision as compacted. Required with --bump-revision.
     #[arg(long)]
     mark_compacted: bool,
-    /// Leave users and roles out.
+    /// Do not restore users and roles.
     #[arg(long)]
     without_auth: bool,
-    /// For compatibility with etcdutl; it has no effect.
+    /// Accepted for compatibility with etcdutl; has no effect.
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
 }
 
-/// Checks a backup or a data directory.
+/// Verifies a backup or a data directory.
 #[derive(Args, Debug)]
 pub struct Verify {
-    /// The backup or the data directory.
+    /// The backup file or data directory.
     path: PathBuf,
-    /// Directory of the logs, if not in the data directory.
+    /// WAL directory, if not in the data directory.
     #[arg(long)]
     wal_dir: Option<PathBuf>,
 }
 
 impl Restore {
     fn run(self) -> Result<String, Failure> {
-        // Parse the flags like a member, to get the same values and errors.
+        // Use the server's flag parser, to get the same defaults and errors.
         let flags = [
             ("name", &self.name),
             ("data-dir", &self.data_dir),
@@ -187,7 +183,7 @@ impl Restore {
             None => None,
         };
         let snapshot = moment.as_ref().map(|moment| &moment.snapshot).or(self.file.as_ref());
-        let file = BackupFile::open(snapshot.expect("there is a file without an archive"))?;
+        let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
         let later = moment.as_ref().map_or(Ok(Later::default()), Moment::later)?;
         let options = restore::Options {
             skip_hash_check: self.skip_hash_check,
@@ -196,14 +192,15 @@ impl Restore {
             without_auth: self.without_auth,
             wal_dir: self.wal_dir.map(PathBuf::from),
         };
-        let made = restore::restore(&file, later, &config, &options)?;
-        let (data_dir, cluster, member) = (config.data_dir.display(), made.cluster, made.member);
+        let restored = restore::restore(&file, later, &config, &options)?;
+        let (data_dir, cluster, member) =
+            (config.data_dir.display(), restored.cluster, restored.member);
         let at = moment.map_or(String::new(), |moment| format!("revision {}, ", moment.revision));
         Ok(format!("Restored into {data_dir}: {at}cluster {cluster:x}, member {member:x}"))
     }
 }
 
-/// Reads a time in the form of RFC 3339. Returns milliseconds since 1970.
+/// Parses an RFC 3339 time into Unix milliseconds.
 fn time_ms(text: &str) -> Result<i64, String> {
     let time = OffsetDateTime::parse(text, &Rfc3339)
         .map_err(|_| "expected a time such as 2026-12-24T02:15:00Z")?;
@@ -215,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read() {
+    fn rfc_3339_times_are_parsed() {
         let times = [
             ("1970-01-01T00:00:00Z", Some(0)),
             ("2000-02-29T00:00:00.25Z", Some(951_782_400_250)),

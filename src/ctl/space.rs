@@ -1,4 +1,4 @@
-//! `space`: how much is stored, by the first parts of the keys.
+//! `space`: storage use by key prefix.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,22 +14,18 @@ use crate::print::{Printed, size};
 use crate::watch::is_delete;
 use crate::{go, kv};
 
-/// Shows how much is stored under each part of the keys.
+/// Shows storage use by key prefix.
 ///
-/// HISTORY has the versions that a compaction would remove.
-/// Keys are put together by what they have up to the next / behind PREFIX. Reads everything once, in parts.
+/// Keys are grouped by their next /-separated segment after PREFIX. HISTORY counts the versions
+/// that a compaction would remove. Reads all matching data once, page by page.
 #[derive(Args, Debug)]
 pub struct Space {
-    /// Show only keys that begin so.
+    /// Show only keys with this prefix.
     #[arg(default_value = "", hide_default_value = true)]
     prefix: OsString,
 }
 
 impl Space {
-    /// Reads the history and adds up.
-    ///
-    /// # Errors
-    /// [`Failure`](super::failure::Failure).
     pub async fn run(self, context: Context) -> Printed {
         let (client, prefix) = (Rc::new(context.client()?), kv::bytes(&self.prefix));
         let group = |key: &[u8]| {
@@ -48,8 +44,8 @@ impl Space {
         let mut past = Past::open(&client, span, true).await?;
         while let Some(event) = past.next().await? {
             let Some(kv) = &event.kv else { continue };
-            // With each change, the previous version of the key becomes history. A deletion is stored, too, as a
-            // key without a value.
+            // Each change turns the key's previous version into history. A deletion also stores a
+            // tombstone: the key without a value.
             let deleted = is_delete(&event).then_some(kv);
             let old: u64 = event.prev_kv.iter().chain(deleted).map(bytes).sum();
             sums.entry(group(&kv.key)).or_default().history += old;

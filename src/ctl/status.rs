@@ -1,4 +1,4 @@
-//! `snapshot status`: checks a whole backup and shows its revision, keys and size.
+//! `snapshot status`: verifies a backup and shows its revision, key count and size.
 
 use std::path::Path;
 
@@ -8,29 +8,25 @@ use super::file::{BackupFile, Kind};
 use super::print::{Format, size, table};
 use cored::keys::Revision;
 
-/// The version that is shown for backups of cored.
+/// The version shown for cored backups.
 const OWN_VERSION: &str = "cored-1";
 
-/// Properties of a backup.
+/// A backup's summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// For a backup of etcd the hash of `etcdutl`, which is over all entries. For a backup of cored the HashKV at its
+    /// For an etcd backup, `etcdutl`'s hash over all entries. For a cored backup, the HashKV at its
     /// revision.
     pub hash: u32,
-    /// The newest revision.
     pub revision: Revision,
-    /// Number of keys, without deleted ones.
+    /// Number of live keys.
     pub keys: u64,
-    /// Bytes of the file, without the checksum at its end.
+    /// File size without the trailing checksum.
     pub bytes: u64,
     /// The storage version; empty if the file has none.
     pub version: String,
 }
 
-/// Reads and checks the backup at `path`.
-///
-/// # Errors
-/// The file cannot be read, is damaged, or is not a backup. A missing checksum is no error.
+/// Reads and verifies the backup at `path`. A missing checksum is not an error.
 pub fn status(path: &Path) -> Result<Status, Failure> {
     let file = BackupFile::open(path)?;
     file.check_checksum()?;
@@ -64,7 +60,7 @@ fn of_etcd(file: &BackupFile) -> Result<Status, etcd::Error> {
 }
 
 impl Status {
-    /// Formats the status. `None` if the format is not for it.
+    /// Formats the status, or returns `None` for an unsupported format.
     #[must_use]
     pub fn show(&self, format: Format) -> Option<String> {
         const NAMES: [&str; 5] = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
@@ -100,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shows_as_etcd_does() {
+    fn formats_match_etcdutl() {
         let status = Status {
             hash: 0x6974_e2ab,
             revision: Revision(21),
@@ -108,7 +104,7 @@ mod tests {
             bytes: 40_960,
             version: "3.7.0".into(),
         };
-        let show = |format| status.show(format).expect("a format of it");
+        let show = |format| status.show(format).expect("a supported format");
         assert_eq!(show(Format::Simple), "6974e2ab, 21, 13, 41 kB, 3.7.0\n");
         assert_eq!(
             show(Format::Json),
@@ -126,10 +122,10 @@ mod tests {
     }
 
     #[test]
-    fn tells_what_etcdutl_tells() {
+    fn status_of_an_etcd_backup_matches_etcdutl() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/backup/fixtures/etcd-3.7.snap");
-        let status = status(&path).expect("a sound file");
-        let show = |format| status.show(format).expect("a format of it");
+        let status = status(&path).expect("a valid file");
+        let show = |format| status.show(format).expect("a supported format");
         assert_eq!(show(Format::Simple), "6974e2ab, 21, 13, 41 kB, 3.7.0\n");
     }
 }

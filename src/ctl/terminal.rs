@@ -1,14 +1,11 @@
-//! Asks for passwords on the terminal.
+//! Password prompts.
 
 use std::io::{self, BufRead as _, Write as _};
 use std::mem::MaybeUninit;
 
 use crate::failure::Failure;
 
-/// Asks for a secret, which is not shown while it is typed. Without a terminal it is the next line of the input.
-///
-/// # Errors
-/// The input has ended.
+/// Prompts for a secret with echo disabled. Without a terminal, reads the next line of stdin.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
     let mut out = io::stdout();
     write!(out, "{prompt}")?;
@@ -24,10 +21,11 @@ pub fn ask(prompt: &str) -> Result<String, Failure> {
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())
 }
 
-/// Turns the echo of the terminal off and returns the previous settings, or restores these settings.
+/// Applies `restored`, or disables echo if it is `None`. Returns the previous terminal settings.
 fn set_echo(restored: Option<libc::termios>) -> Option<libc::termios> {
     let mut old = MaybeUninit::uninit();
-    // SAFETY: `tcgetattr` initialises the settings when it returns 0, and both calls keep no pointer.
+    // SAFETY: `tcgetattr` initialises the settings when it returns 0, and neither call retains a
+    // pointer.
     unsafe {
         if libc::tcgetattr(libc::STDIN_FILENO, old.as_mut_ptr()) != 0 {
             return None;

@@ -1,4 +1,4 @@
-//! Backups are converted, restored and verified.
+//! Tests for converting, restoring and verifying backups.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,7 +26,7 @@ use cored::redo::Auth;
 use cored::replay::CheckpointState;
 use cored::storage::restore::Restored;
 
-/// The HashKV of the member from which the backup of etcd was taken.
+/// The HashKV of the member that the etcd fixture was taken from.
 const HASH_KV: u32 = 1_266_446_069;
 const REVISION: Revision = Revision(21);
 const COMPACTED: Revision = Revision(14);
@@ -43,18 +43,18 @@ fn temporary() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")
 }
 
-/// The content of the backup of etcd, as a backup of cored.
+/// The etcd fixture, converted to a cored backup.
 fn of_cored() -> Vec<u8> {
-    changed_by(|_| ())
+    cored_backup_with(|_| ())
 }
 
-/// As [`of_cored`], with changes to everything but the keys.
-fn changed_by(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
+/// Like [`of_cored`], with `change` applied to everything but the keys.
+fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     let file = BackupFile::open(&of_etcd()).expect("a backup");
-    let snapshot = etcd::Snapshot::open(file.bytes()).expect("sound");
+    let snapshot = etcd::Snapshot::open(file.bytes()).expect("valid");
     let (mut memory, mut versions) = (Memory::new(0), Vec::new());
     let mut builder = Builder::new(&mut memory, COMPACTED);
-    let mut by_key = snapshot.by_key().expect("sound");
+    let mut by_key = snapshot.by_key().expect("valid");
     while let Some(key) = by_key.next_into(&mut versions) {
         builder.add(key, &versions).expect("memory");
     }
@@ -81,12 +81,12 @@ fn changed_by(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     stream
 }
 
-/// Converts a backup of cored to etcd's format, as a member does with its checkpoint.
+/// Converts a cored backup to etcd's format, as a member does with its checkpoint.
 fn convert(from: &Path, to: &Path) {
     let snapshot = BackupFile::open(from).and_then(|file| file.own()).expect("a backup");
     let fill = |file: &mut bbolt::Writer<'_>| {
         let versions = snapshot.base().history(&[KeyRange::all()], Revision::ZERO, REVISION);
-        etcd::write(file, &snapshot.backup, versions.map(|version| Ok(version.expect("sound"))))
+        etcd::write(file, &snapshot.backup, versions.map(|version| Ok(version.expect("valid"))))
     };
     let mut bytes = Vec::new();
     bbolt::Layout::of(fill).and_then(|layout| layout.write(&mut bytes, fill)).expect("memory");
@@ -112,37 +112,37 @@ fn without_auth() -> Options {
 fn found(data_dir: &Path) -> (Manifest, Base) {
     let directory = data_dir.join("member/checkpoint");
     let manifest = fs::read(directory.join("000000000001.manifest")).expect("a manifest");
-    let manifest = Manifest::decode(&manifest).expect("sound");
+    let manifest = Manifest::decode(&manifest).expect("valid");
     let blocks = fs::read(directory.join("000000000001.blocks")).expect("blocks");
     let files = BTreeMap::from([(1, Arc::new(blocks) as cored::mvcc::base::Mapped)]);
-    let base = Base::open(manifest.at, manifest.blocks.clone(), files).expect("sound");
-    base.touch(&KeyRange::all()).expect("sound");
+    let base = Base::open(manifest.at, manifest.blocks.clone(), files).expect("valid");
+    base.touch(&KeyRange::all()).expect("valid");
     (manifest, base)
 }
 
 #[test]
-fn a_backup_of_our_own_is_told_converted_and_restored() {
+fn a_cored_backup_is_summarized_converted_and_restored() {
     let directory = temporary();
     let path = directory.path().join("own.snap");
     fs::write(&path, with_checksum(of_cored())).expect("written");
     assert_eq!(BackupFile::open(&path).expect("a backup").kind(), Kind::Own);
-    let told = status(&path).expect("sound");
-    assert_eq!((told.hash, told.revision, told.keys), (HASH_KV, REVISION, 13));
-    assert!(told.show(Format::Simple).is_some_and(|text| text.ends_with(", cored-1\n")));
+    let summary = status(&path).expect("valid");
+    assert_eq!((summary.hash, summary.revision, summary.keys), (HASH_KV, REVISION, 13));
+    assert!(summary.show(Format::Simple).is_some_and(|text| text.ends_with(", cored-1\n")));
 
-    // Converted to etcd's format, it has everything that the original has.
+    // Converting to etcd's format loses nothing.
     let converted = directory.path().join("etcd.snap");
     convert(&path, &converted);
-    assert_eq!(status(&converted).expect("sound").keys, 13);
+    assert_eq!(status(&converted).expect("valid").keys, 13);
     let (file, original) = (BackupFile::open(&converted), BackupFile::open(&of_etcd()));
     let (file, original) = (file.expect("a backup"), original.expect("a backup"));
-    let back = etcd::Snapshot::open(file.bytes()).expect("sound");
-    let original = etcd::Snapshot::open(original.bytes()).expect("sound");
+    let back = etcd::Snapshot::open(file.bytes()).expect("valid");
+    let original = etcd::Snapshot::open(original.bytes()).expect("valid");
     let auth = &original.backup.control.auth;
     assert!(auth.users().count() > 0 && auth.roles().count() > 0);
     assert_eq!(back.backup, original.backup);
     let above = |snapshot: &etcd::Snapshot<'_>| -> Vec<String> {
-        let versions = snapshot.versions().map(|version| version.expect("sound"));
+        let versions = snapshot.versions().map(|version| version.expect("valid"));
         versions.filter(|v| v.modified > COMPACTED).map(|v| format!("{v:?}")).collect()
     };
     assert_eq!(above(&back), above(&original));
@@ -152,24 +152,24 @@ fn a_backup_of_our_own_is_told_converted_and_restored() {
     for (number, path) in [path, converted, of_etcd()].iter().enumerate() {
         let data_dir = directory.path().join(number.to_string());
         let file = BackupFile::open(path).expect("a backup");
-        let made = restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
+        let restored = restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
         let (manifest, base) = found(&data_dir);
         assert_eq!((manifest.at, manifest.compacted), (REVISION, COMPACTED));
-        assert_eq!((manifest.cluster, manifest.member), (made.cluster, made.member));
+        assert_eq!((manifest.cluster, manifest.member), (restored.cluster, restored.member));
         assert_eq!((base.live(), manifest.cuts.len()), (13, 2));
-        let backup = Backup::of_control(&manifest.control, REVISION, COMPACTED).expect("sound");
+        let backup = Backup::of_control(&manifest.control, REVISION, COMPACTED).expect("valid");
         assert_eq!(backup, original.backup);
-        members.push(made);
+        members.push(restored);
     }
     assert!(members[0] != members[1] && members[1] != members[2]);
 }
 
 #[test]
-fn a_lease_keeps_its_time_and_what_was_left_of_it() {
+fn leases_keep_their_granted_and_remaining_ttl() {
     let directory = temporary();
     let path = directory.path().join("b.snap");
     let mut expected = Vec::new();
-    let stream = changed_by(|backup| {
+    let stream = cored_backup_with(|backup| {
         let leases = &mut backup.control.leases;
         let all: Vec<_> = leases.iter().collect();
         assert!(all.len() > 1 && all[1].1.ttl_s > 5);
@@ -184,20 +184,20 @@ fn a_lease_keeps_its_time_and_what_was_left_of_it() {
         let data_dir = path.with_extension("d");
         let file = BackupFile::open(&path).expect("a backup");
         restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
-        let checkpoint = CheckpointState::of(&found(&data_dir).0).expect("sound");
+        let checkpoint = CheckpointState::of(&found(&data_dir).0).expect("valid");
         let leases: Vec<_> = checkpoint.control.leases.iter().collect();
         assert_eq!(leases, expected, "{path:?}");
     }
 }
 
 #[test]
-fn authentication_is_restored_as_it_was_or_left_out() {
+fn authentication_is_restored_or_omitted() {
     let directory = temporary();
     let path = directory.path().join("own.snap");
     let enabled = Auth { enabled: true, revision: 9, ..Auth::default() };
     fs::write(
         &path,
-        with_checksum(changed_by(|backup| {
+        with_checksum(cored_backup_with(|backup| {
             Arc::make_mut(&mut backup.control.auth).apply(&enabled);
         })),
     )
@@ -206,22 +206,22 @@ fn authentication_is_restored_as_it_was_or_left_out() {
     let data_dir = directory.path().join("d");
     restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
     let control = found(&data_dir).0.control;
-    let backup = Backup::of_control(&control, REVISION, COMPACTED).expect("sound");
+    let backup = Backup::of_control(&control, REVISION, COMPACTED).expect("valid");
     assert!(backup.control.auth.is_enabled() && backup.control.auth.users().count() == 2);
     let data_dir = directory.path().join("e");
     restore(&file, &flags(&data_dir), &without_auth()).expect("restored");
     let control = found(&data_dir).0.control;
-    let backup = Backup::of_control(&control, REVISION, COMPACTED).expect("sound");
+    let backup = Backup::of_control(&control, REVISION, COMPACTED).expect("valid");
     assert!(backup.control.auth.is_empty() && !backup.control.leases.is_empty(), "{backup:?}");
     let converted = directory.path().join("etcd.snap");
     convert(&path, &converted);
     let converted = BackupFile::open(&converted).expect("a backup");
-    let auth = etcd::Snapshot::open(converted.bytes()).expect("sound").backup.control.auth;
+    let auth = etcd::Snapshot::open(converted.bytes()).expect("valid").backup.control.auth;
     assert!(auth.is_enabled() && auth.users().count() == 2, "{auth:?}");
 }
 
 #[test]
-fn a_moved_revision_counts_as_compacted() {
+fn a_bumped_revision_is_marked_compacted() {
     let directory = temporary();
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     let options = Options { bump_revision: 1000, mark_compacted: true, ..without_auth() };
@@ -231,7 +231,7 @@ fn a_moved_revision_counts_as_compacted() {
     assert_eq!((manifest.at, manifest.compacted), (Revision(1021), Revision(1021)));
     assert_eq!((base.keys(), base.versions(), base.live()), (13, 13, 13));
     let backup = Backup::of_control(&manifest.control, manifest.at, Revision::ZERO);
-    assert_eq!(backup.expect("sound").control.compacted, Revision(1021));
+    assert_eq!(backup.expect("valid").control.compacted, Revision(1021));
 
     for bump_revision in [1 << 62, u64::MAX] {
         let options = Options { bump_revision, ..options.clone() };
@@ -241,7 +241,7 @@ fn a_moved_revision_counts_as_compacted() {
 }
 
 #[test]
-fn only_members_with_the_same_restored_state_are_of_the_same_cluster() {
+fn cluster_id_depends_on_the_restored_state() {
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     let cluster = |options: Options| {
         let directory = temporary();
@@ -254,7 +254,7 @@ fn only_members_with_the_same_restored_state_are_of_the_same_cluster() {
 }
 
 #[test]
-fn nothing_that_exists_is_touched() {
+fn restore_never_overwrites_existing_files() {
     let directory = temporary();
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     let empty = directory.path().join("empty");
@@ -265,7 +265,7 @@ fn nothing_that_exists_is_touched() {
 
     let data_dir = directory.path().join("d");
     let refused = |data_dir: &Path, options: &Options| {
-        let error = restore(&file, &flags(data_dir), options).expect_err("refused");
+        let error = restore(&file, &flags(data_dir), options).expect_err("rejected");
         (error.code(), error.to_string())
     };
     let (code, text) = refused(&full, &without_auth());
@@ -283,24 +283,24 @@ fn nothing_that_exists_is_touched() {
 }
 
 #[test]
-fn a_checksum_that_is_missing_or_wrong() {
+fn restore_rejects_a_missing_or_wrong_checksum() {
     let directory = temporary();
     let data_dir = directory.path().join("d");
     let path = directory.path().join("b.snap");
     let whole = fs::read(of_etcd()).expect("read");
-    for (kind, sound) in [("etcd", whole[..whole.len() - 32].to_vec()), ("cored", of_cored())] {
-        fs::write(&path, &sound).expect("written");
+    for (kind, intact) in [("etcd", whole[..whole.len() - 32].to_vec()), ("cored", of_cored())] {
+        fs::write(&path, &intact).expect("written");
         let file = BackupFile::open(&path).expect("a backup");
-        let error = restore(&file, &flags(&data_dir), &without_auth()).expect_err("refused");
+        let error = restore(&file, &flags(&data_dir), &without_auth()).expect_err("rejected");
         let text = error.to_string();
         assert_eq!(text, "snapshot missing hash but --skip-hash-check=false", "{kind}");
-        status(&path).expect("a status needs none");
+        status(&path).expect("status needs no checksum");
 
-        let mut wrong = with_checksum(sound.clone());
+        let mut wrong = with_checksum(intact.clone());
         *wrong.last_mut().expect("a byte") ^= 1;
         fs::write(&path, &wrong).expect("written");
         let file = BackupFile::open(&path).expect("a backup");
-        let error = restore(&file, &flags(&data_dir), &without_auth()).expect_err("refused");
+        let error = restore(&file, &flags(&data_dir), &without_auth()).expect_err("rejected");
         assert_eq!(error.code(), 19, "{kind}: {error}");
         assert!(error.to_string().contains("expected sha256"), "{kind}: {error}");
         assert!(!data_dir.exists());
@@ -310,20 +310,20 @@ fn a_checksum_that_is_missing_or_wrong() {
     }
 }
 
-/// Without the checksum of the file, the checksums of its parts still find all damage, except in the zeros between
-/// the parts.
+/// Even without the file checksum, the per-section checksums detect all corruption outside the zero
+/// padding.
 #[test]
-fn damage_to_a_backup_of_our_own_is_found() {
+fn corruption_in_a_cored_backup_is_detected() {
     let directory = temporary();
     let (path, data_dir) = (directory.path().join("b"), directory.path().join("d"));
-    let sound = of_cored();
+    let intact = of_cored();
     let zeros = |at: usize| {
-        let rest = &sound[at..];
+        let rest = &intact[at..];
         rest[..rest.len().min(8)].iter().all(|byte| *byte == 0)
     };
     let mut accepted = 0;
-    for at in (0..sound.len()).step_by(37) {
-        let mut damaged = sound.clone();
+    for at in (0..intact.len()).step_by(37) {
+        let mut damaged = intact.clone();
         damaged[at] ^= 1 << (at % 8);
         fs::write(&path, &damaged).expect("written");
         let Ok(file) = BackupFile::open(&path) else { continue };
@@ -334,17 +334,17 @@ fn damage_to_a_backup_of_our_own_is_found() {
             }
             _ => {
                 let skip = Options { skip_hash_check: true, ..without_auth() };
-                let error = restore(&file, &flags(&data_dir), &skip).expect_err("damaged");
+                let error = restore(&file, &flags(&data_dir), &skip).expect_err("corrupt");
                 assert!([16, 19].contains(&error.code()), "byte {at}: {error}");
                 assert!(!data_dir.exists(), "byte {at}");
             }
         }
     }
-    assert!(accepted < sound.len() / 37 / 2, "{accepted}");
-    for len in [8, 100, 4096, 5000, sound.len() - 4096, sound.len() - 1] {
-        fs::write(&path, &sound[..len]).expect("written");
-        let file = BackupFile::open(&path).expect("it begins as one");
-        let error = file.own().expect_err("cut");
+    assert!(accepted < intact.len() / 37 / 2, "{accepted}");
+    for len in [8, 100, 4096, 5000, intact.len() - 4096, intact.len() - 1] {
+        fs::write(&path, &intact[..len]).expect("written");
+        let file = BackupFile::open(&path).expect("the magic bytes are intact");
+        let error = file.own().expect_err("truncated");
         assert_eq!(error.code(), 19, "{len}: {error}");
     }
 }
@@ -355,9 +355,12 @@ fn backups_and_data_directories_are_verified() {
     let data_dir = directory.path().join("d");
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     restore(&file, &flags(&data_dir), &without_auth()).expect("restored");
-    let told = verify(&data_dir, None).expect("sound");
-    assert!(told.contains("checkpoint at revision 21: 13 keys in 1 blocks, sound\n"), "{told}");
-    assert!(verify(&of_etcd(), None).expect("sound").ends_with("its checksum is right\n"));
+    let summary = verify(&data_dir, None).expect("valid");
+    assert!(
+        summary.contains("checkpoint at revision 21: 13 keys in 1 blocks, sound\n"),
+        "{summary}"
+    );
+    assert!(verify(&of_etcd(), None).expect("valid").ends_with("its checksum is right\n"));
 
     for (name, step, code) in [
         ("checkpoint/000000000001.blocks", 97, 19),
@@ -365,22 +368,22 @@ fn backups_and_data_directories_are_verified() {
         ("identity", 5, 15),
     ] {
         let path = data_dir.join("member").join(name);
-        let sound = fs::read(&path).expect("read");
-        // After the last block the file has only zeros, which are not checked.
-        let end = sound.len() - sound.iter().rev().take_while(|byte| **byte == 0).count();
+        let intact = fs::read(&path).expect("read");
+        // The zero padding after the last block is not checked.
+        let end = intact.len() - intact.iter().rev().take_while(|byte| **byte == 0).count();
         for at in (0..end).step_by(step) {
-            let mut damaged = sound.clone();
+            let mut damaged = intact.clone();
             damaged[at] ^= 1 << (at % 8);
             fs::write(&path, &damaged).expect("written");
-            let error = verify(&data_dir, None).expect_err("damaged");
-            // A damaged version field can look like that of a later release.
+            let error = verify(&data_dir, None).expect_err("corrupt");
+            // A corrupt version field can look like a newer release's.
             assert!(error.code() == code || error.code() == 16, "{name} {at}: {error}");
         }
         fs::remove_file(&path).expect("removed");
         verify(&data_dir, None).expect_err("missing");
-        fs::write(&path, &sound).expect("written");
+        fs::write(&path, &intact).expect("written");
     }
     verify(&data_dir, None).expect("as before");
-    assert_eq!(verify(directory.path(), None).expect_err("no member's").code(), 15);
+    assert_eq!(verify(directory.path(), None).expect_err("not a data directory").code(), 15);
     assert_eq!(verify(&directory.path().join("none"), None).expect_err("nothing").code(), 14);
 }

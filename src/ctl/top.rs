@@ -1,4 +1,4 @@
-//! `top`: what the members of a cluster do now, from their pages `/metrics`.
+//! `top`: a live view of a cluster's activity, from each member's `/metrics`.
 
 mod sample;
 
@@ -18,34 +18,31 @@ use crate::print::{Printed, size, table};
 use sample::{Buckets, Calls, add};
 pub use sample::{Sample, quantile, since};
 
-/// Time between two samples.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// A member that does not answer within this time is shown without numbers.
+/// A member that takes longer to respond is shown without numbers.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Methods that are shown.
+/// Maximum rows in the method table.
 const METHODS_MAX: usize = 12;
 
-/// Shows the requests, latencies, members and watchers of a cluster, every second.
+/// Shows a cluster's requests, latencies, members and watchers, refreshed every second.
 ///
-/// LAG: revisions that a member is behind the newest. BEHIND: watchers that read old events, because they have begun in
-/// the past or their clients are slow. etcd knows the latency of requests only with --metrics extensive.
+/// LAG: revisions behind the most up-to-date member. BEHIND: watchers that are catching up, because
+/// they started in the past or their clients are slow. etcd reports request latency only with
+/// --metrics extensive.
 #[derive(Args, Debug)]
 pub struct Top {
-    /// Print one sample and end, as without a terminal.
+    /// Print one sample and exit. This is the default without a terminal.
     #[arg(long)]
     once: bool,
-    /// Ask all members of the cluster, not only those of --endpoints.
+    /// Use all members of the cluster instead of --endpoints.
     #[arg(long)]
     cluster: bool,
 }
 
 impl Top {
-    /// Runs until the user ends it.
-    ///
-    /// # Errors
-    /// With `--cluster`, no member answers.
+    /// Runs until interrupted, or prints a single sample.
     pub async fn run(self, context: Context) -> Printed {
         let client = context.client()?;
         let endpoints = endpoints(&client, self.cluster).await?;
@@ -66,7 +63,7 @@ impl Top {
                     _ => Ok(()),
                 };
             }
-            // From the top of the screen; clear the rest of each line, and what is below.
+            // Redraw from the top, clearing the rest of each line and everything below.
             let lines = text.replace('\n', "\x1b[K\n");
             context.out.bytes(format!("\x1b[H{lines}\x1b[J").as_bytes())?;
             context.out.flush()?;
@@ -75,10 +72,10 @@ impl Top {
     }
 }
 
-/// A sample of each member, or why it does not answer.
+/// One sample or error per member.
 pub type Samples = Vec<Result<Sample, Failure>>;
 
-/// Asks all members at the same time.
+/// Samples all members concurrently.
 async fn samples(client: &Client, endpoints: &[String]) -> Samples {
     let command_timeout = client.settings().command_timeout.min(PATIENCE);
     let ask = |endpoint: &String| {
@@ -89,22 +86,20 @@ async fn samples(client: &Client, endpoints: &[String]) -> Samples {
                 Ok(page) if page.contains("etcd_server_id") => {
                     Ok(Sample::parse(&page, Instant::now()))
                 }
-                Ok(_) => {
-                    Err(Failure::new(Code::BadConnection, "the server has no metrics of etcd"))
-                }
+                Ok(_) => Err(Failure::new(Code::BadConnection, "the server has no etcd metrics")),
                 Err(error) => Err(Failure::call(Code::BadConnection, &error)),
             }
         })
     };
-    let asked: Vec<_> = endpoints.iter().map(ask).collect();
+    let pending: Vec<_> = endpoints.iter().map(ask).collect();
     let mut samples = Vec::new();
-    for asked in asked {
-        samples.push(asked.await.expect("it does not panic"));
+    for pending in pending {
+        samples.push(pending.await.expect("the sampling task does not panic"));
     }
     samples
 }
 
-/// Shows what happened between two samples, as tables.
+/// Formats the activity between two samples as tables.
 #[must_use]
 pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Samples) -> String {
     let newest = now.iter().flatten().filter_map(revision).fold(0.0, f64::max);
@@ -112,7 +107,7 @@ pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Sa
     let mut rows = Vec::new();
     for ((endpoint, before), now) in endpoints.iter().zip(before).zip(now) {
         let (Ok(before), Ok(now)) = (before, now) else {
-            let mut row = vec![endpoint.clone(), "no answer".to_owned()];
+            let mut row = vec![endpoint.clone(), "no response".to_owned()];
             row.resize(MEMBER.len(), String::new());
             rows.push(row);
             continue;
@@ -207,7 +202,7 @@ mod tests {
 
     #[test]
     fn shows_members_and_methods() {
-        let began = Instant::now();
+        let started = Instant::now();
         let page = |puts: u32, revision: u32, leads: u8| {
             format!(
                 "cored_cores 2
@@ -224,7 +219,7 @@ process_resident_memory_bytes 1e+07
             )
         };
         let silent = || Err(Failure::AlreadyPrinted);
-        let sample = |page: String, s| Ok(Sample::parse(&page, began + Duration::from_secs(s)));
+        let sample = |page: String, s| Ok(Sample::parse(&page, started + Duration::from_secs(s)));
         let before = vec![sample(page(0, 0, 0), 0), sample(page(0, 0, 0), 0), silent()];
         let now = vec![sample(page(40, 100, 1), 2), sample(page(4, 90, 0), 2), silent()];
         let members = [Member { id: 0xab, name: "m1".to_owned(), ..Member::default() }];
@@ -238,7 +233,7 @@ process_resident_memory_bytes 1e+07
         let expected = [
             "a:1 m1 leader 100 0 20 500 µs 990 µs – – 50% 2 10 MB – –",
             "b:1 m1 follower 90 10 2.0 500 µs 990 µs – – 0% 2 10 MB – –",
-            "c:1 no answer",
+            "c:1 no response",
             "METHOD CALLS/S FAILED/S P50 P99",
             "Put 22 0.0 500 µs 990 µs",
         ];

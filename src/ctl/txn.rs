@@ -16,8 +16,8 @@ use crate::{go, kv};
 
 /// Executes requests as one transaction.
 ///
-/// Reads three lists from standard input, each with an empty line at its end: comparisons, the requests to execute if
-/// all of them are true, and those to execute otherwise.
+/// Reads three lists from standard input, each terminated by an empty line: the comparisons, the
+/// requests to execute if all of them hold, and the requests to execute otherwise.
 ///
 ///   mod("key1") > "0"
 ///
@@ -26,23 +26,19 @@ use crate::{go, kv};
 ///   put key1 "created"
 ///   get key2
 ///
-/// A comparison is of value, mod, create, version or lease, with =, !=, < or >. Requests are get, put and del, with
-/// their flags.
+/// A comparison tests value, mod, create, version or lease with =, !=, < or >. Requests are get,
+/// put and del, with their usual flags.
 #[derive(Args, Debug)]
 #[command(verbatim_doc_comment)]
 pub struct Txn {
     #[arg(hide = true)]
     words: Vec<String>,
-    /// Say what is read next.
+    /// Prompt for each list.
     #[arg(short, long)]
     interactive: bool,
 }
 
 impl Txn {
-    /// Reads, executes and prints.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         if !self.words.is_empty() {
             return Err(Failure::bad_args("txn command does not accept argument"));
@@ -71,7 +67,7 @@ impl Txn {
     }
 }
 
-/// Reads lines up to an empty one.
+/// Parses lines until an empty one.
 fn list<T>(parse: impl Fn(&str) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
     let mut list = Vec::new();
     loop {
@@ -106,7 +102,7 @@ enum Operation {
     Del(kv::Del),
 }
 
-/// Reads a request, which is a command line.
+/// Parses a request in command-line syntax.
 fn request(line: &str) -> Result<RequestOp, Failure> {
     let words = go::words(line).filter(|words| words.len() >= 2);
     let words = words.ok_or_else(|| invalid(format!("invalid txn compare request: {line}")))?;
@@ -120,7 +116,7 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
     Ok(RequestOp { request: Some(request) })
 }
 
-/// Reads a comparison, such as `mod("key") > "0"`.
+/// Parses a comparison, such as `mod("key") > "0"`.
 fn comparison(line: &str) -> Result<Compare, Failure> {
     let malformed = |why: String| invalid(format!("malformed comparison: {line}{why}"));
     let (target, rest) = line.split_once('(').ok_or_else(|| malformed(String::new()))?;
@@ -144,7 +140,9 @@ fn comparison(line: &str) -> Result<Compare, Failure> {
         "!=" => CompareResult::NotEqual,
         ">" => CompareResult::Greater,
         "<" => CompareResult::Less,
-        _ => return Err(malformed(format!(" (unknown operator {sign}; there are = != > <)"))),
+        _ => {
+            return Err(malformed(format!(" (unknown operator {sign}; expected one of = != > <)")));
+        }
     };
     let text = String::from_utf8_lossy(&operand).into_owned();
     let number = |radix| {
@@ -189,7 +187,7 @@ fn show(out: &Printer, answer: &TxnResponse) -> Printed {
     Ok(())
 }
 
-/// etcdctl's JSON has each response in another object.
+/// etcdctl's JSON wraps each response in another object.
 fn wrapped(mut answer: Value) -> Value {
     if let Some(Value::Array(responses)) = answer.get_mut("responses") {
         for response in responses {
@@ -218,7 +216,7 @@ mod tests {
             (r#"mod "a""#, ""),
         ];
         for (line, why) in wrong {
-            let failure = comparison(line).expect_err("it is wrong");
+            let failure = comparison(line).expect_err("invalid");
             assert_eq!(failure.to_string(), format!("malformed comparison: {line}{why}"));
             assert_eq!(failure.code(), 3);
         }
@@ -229,12 +227,12 @@ mod tests {
         let Some(Request::RequestRange(range)) =
             request("get 'a b' --prefix --limit=3").expect("valid").request
         else {
-            panic!("it gets");
+            panic!("expected a range request");
         };
         assert_eq!((&range.key[..], &range.range_end[..]), (&b"a b"[..], &b"a c"[..]));
         assert_eq!(range.limit, 3);
         for line in ["foo a", "get a --nonsense", "txn a"] {
-            let failure = request(line).expect_err("it is wrong");
+            let failure = request(line).expect_err("invalid");
             assert_eq!(failure.to_string(), format!("invalid txn request: {line}"));
         }
     }

@@ -1,4 +1,4 @@
-//! `auth`, `user` and `role`.
+//! The `auth`, `user` and `role` commands.
 
 use std::io::Read as _;
 
@@ -16,20 +16,20 @@ use crate::kv::{OPEN, exactly};
 use crate::print::{Format, Printed, Printer};
 use crate::{go, terminal};
 
-/// Commands for authentication.
+/// Manages authentication.
 #[derive(Subcommand, Debug)]
 pub enum Auth {
-    /// Requires a login. The user root must exist.
+    /// Enables authentication. The root user must exist.
     Enable {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Requires no login any more.
+    /// Disables authentication.
     Disable {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Shows whether a login is required.
+    /// Shows whether authentication is enabled.
     Status {
         #[arg(hide = true)]
         words: Vec<String>,
@@ -37,10 +37,6 @@ pub enum Auth {
 }
 
 impl Auth {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         let (name, words) = match &self {
             Auth::Enable { words } => ("enable", words),
@@ -72,7 +68,7 @@ impl Auth {
     }
 }
 
-/// Enables authentication. Gives the user root its role, if it lacks it.
+/// Enables authentication, first granting the root role to the root user if needed.
 async fn enable(client: &Client) -> Result<(), Error> {
     let root = || "root".to_owned();
     match client.call(&AuthEnableRequest {}).await {
@@ -92,22 +88,22 @@ async fn enable(client: &Client) -> Result<(), Error> {
     }
 }
 
-/// Commands for users.
+/// Manages users.
 #[derive(Subcommand, Debug)]
 pub enum User {
-    /// Makes a user.
+    /// Creates a user.
     Add {
-        /// Name of the user, and its password if it is not asked for.
+        /// User name and optional password. Prompts for the password if it is omitted.
         #[arg(value_name = "NAME[:PASSWORD]")]
         words: Vec<String>,
-        /// With =false: read the password from standard input, without asking.
+        /// Set to false to read the password from standard input without prompting.
         #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
             require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
         interactive: bool,
-        /// The password.
+        /// The new user's password.
         #[arg(long, default_value = "", hide_default_value = true, value_name = "PASSWORD")]
         new_user_password: String,
-        /// The user has no password, and logs in with a certificate.
+        /// Create the user without a password, for certificate authentication.
         #[arg(long)]
         no_password: bool,
     },
@@ -116,11 +112,11 @@ pub enum User {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
     },
-    /// Shows the roles of a user.
+    /// Shows a user's roles.
     Get {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
-        /// Show what the roles allow, too.
+        /// Also show each role's permissions.
         #[arg(long)]
         detail: bool,
     },
@@ -129,21 +125,21 @@ pub enum User {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Changes the password of a user.
+    /// Changes a user's password.
     Passwd {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
-        /// With =false: read the password from standard input, without asking.
+        /// Set to false to read the password from standard input without prompting.
         #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
             require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
         interactive: bool,
     },
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     GrantRole {
         #[arg(value_name = "NAME ROLE")]
         words: Vec<String>,
     },
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     RevokeRole {
         #[arg(value_name = "NAME ROLE")]
         words: Vec<String>,
@@ -151,10 +147,6 @@ pub enum User {
 }
 
 impl User {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         const NEEDS: &str = "requires user name as its argument";
         let out = &context.out;
@@ -244,7 +236,7 @@ impl User {
     }
 }
 
-/// Asks twice for a new password, or reads it from standard input.
+/// Prompts twice for a new password, or reads it from standard input.
 fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
     if !is_interactive {
         let mut text = String::new();
@@ -262,21 +254,21 @@ fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
     Ok(password)
 }
 
-/// The keys of a permission.
+/// The keys that a permission covers.
 #[derive(Args, Debug)]
 pub struct Keys {
-    /// For all keys that begin with KEY.
+    /// Apply to all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
-    /// For KEY and all keys behind it.
+    /// Apply to KEY and all keys after it.
     #[arg(long)]
     from_key: bool,
 }
 
-/// Commands for roles.
+/// Manages roles.
 #[derive(Subcommand, Debug)]
 pub enum Role {
-    /// Makes a role.
+    /// Creates a role.
     Add {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
@@ -286,7 +278,7 @@ pub enum Role {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
     },
-    /// Shows what a role allows.
+    /// Shows a role's permissions.
     Get {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
@@ -296,17 +288,17 @@ pub enum Role {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Allows something to a role.
+    /// Grants a permission to a role.
     GrantPermission {
-        /// The role, read, write or readwrite, and a key or a range.
+        /// The role, the permission type (read, write or readwrite), and a key or range.
         #[arg(value_name = "NAME TYPE KEY [RANGE_END]")]
         words: Vec<String>,
         #[command(flatten)]
         keys: Keys,
     },
-    /// Takes a permission from a role.
+    /// Revokes a permission from a role.
     RevokePermission {
-        /// The role, and the key or range of the permission.
+        /// The role, and the permission's key or range.
         #[arg(value_name = "NAME KEY [RANGE_END]")]
         words: Vec<String>,
         #[command(flatten)]
@@ -315,10 +307,6 @@ pub enum Role {
 }
 
 impl Role {
-    /// Executes the command.
-    ///
-    /// # Errors
-    /// [`Failure`].
     pub async fn run(self, context: Context) -> Printed {
         const NEEDS: &str = "command requires role name as its argument";
         let out = &context.out;
@@ -406,14 +394,14 @@ fn too_few_to_revoke() -> Failure {
     Failure::bad_args(text)
 }
 
-/// The range of a permission. An end of one zero byte is open.
+/// Returns a permission's range. An end of a single zero byte is unbounded.
 fn range(words: &[String], keys: &Keys) -> Result<(Bytes, Bytes), Failure> {
     let key: Bytes = words[0].clone().into();
     if keys.prefix && keys.from_key {
         return Err(Failure::bad_args("--from-key and --prefix flags are mutually exclusive"));
     }
     let end = match words.get(1) {
-        // No key is empty, so this stands for the first one.
+        // Keys cannot be empty, so an empty one means the first key.
         _ if key.is_empty() => {
             let end = if keys.prefix || keys.from_key { OPEN } else { b"" };
             return Ok((OPEN.into(), end.into()));

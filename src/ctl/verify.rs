@@ -8,17 +8,16 @@ use super::print::Format;
 use super::status::status;
 use cored::storage::verify::verify as data_directory;
 
-/// Checks `path`, a backup or the data directory of a stopped member, and returns a description. The logs of a data
-/// directory may be in `wal_dir`. Without its checksum, little of a backup of etcd can be verified.
-///
-/// # Errors
-/// The first error that is found.
+/// Verifies a backup or a stopped member's data directory, and returns a summary or the first
+/// error. `wal_dir` overrides the WAL location. Little of an etcd backup can be verified without
+/// its checksum.
 pub fn verify(path: &Path, wal_dir: Option<&Path>) -> Result<String, Failure> {
     if path.is_dir() {
         return Ok(data_directory(path, wal_dir)?.to_string());
     }
     let file = BackupFile::open(path)?;
-    let told = status(path)?.show(Format::Simple).expect("every status has it");
+    let summary =
+        status(path)?.show(Format::Simple).expect("the simple format is always supported");
     let checksum = if file.has_checksum() { "its checksum is right" } else { "it has no checksum" };
-    Ok(format!("{told}sound, {checksum}\n"))
+    Ok(format!("{summary}sound, {checksum}\n"))
 }

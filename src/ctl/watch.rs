@@ -1,5 +1,5 @@
-//! `watch`, and the feed of changes that other commands use, too. If the connection of a feed breaks, the feed
-//! continues on another member, after the last revision that it has received.
+//! `watch`, and the change feed that other commands also use. When its connection breaks, a feed
+//! resumes on another member after the last revision it received.
 
 use std::ffi::OsString;
 use std::io::BufRead as _;
@@ -25,17 +25,17 @@ use crate::flags::Context;
 use crate::print::{Format, Printed, Printer, value};
 use crate::{go, human, kv, process};
 
-/// Pause before a feed is opened again.
+/// Delay before reopening a feed.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Prints changes when they happen.
+/// Prints changes as they happen.
 ///
-/// A command behind -- is executed for each change, with its content in ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE,
-/// ETCD_WATCH_KEY and ETCD_WATCH_VALUE.
+/// A command after -- is run for each change, with the details in ETCD_WATCH_REVISION,
+/// ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE.
 #[derive(Args, Debug)]
 pub struct Watch {
-    /// A key, or the first key of a range and the first key after the range. ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END
-    /// can take their place.
+    /// A key, or the start and exclusive end of a range. Can also be set with ETCDCTL_WATCH_KEY and
+    /// ETCDCTL_WATCH_RANGE_END.
     #[arg(value_name = "KEY [RANGE_END]")]
     words: Vec<OsString>,
     /// The command to execute for each change.
@@ -44,50 +44,51 @@ pub struct Watch {
     /// Read lines from standard input: "watch" with flags and keys, or "progress".
     #[arg(short, long)]
     interactive: bool,
-    /// Watch all keys that begin with KEY.
+    /// Watch all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
-    /// Begin with the changes of this revision.
+    /// Start watching at this revision.
     #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true)]
     rev: i64,
-    /// Print what was there before, too.
+    /// Also print the previous value.
     #[arg(long)]
     prev_kv: bool,
-    /// Print from time to time that there was no change.
+    /// Print periodic progress notifications when nothing changes.
     #[arg(long)]
     progress_notify: bool,
-    /// Print the lines that have changed in a value.
+    /// Print a line diff of each changed value.
     #[arg(long)]
     diff: bool,
 }
 
 impl Watch {
-    /// Watches until the server ends it.
-    ///
-    /// # Errors
-    /// [`Failure`], always.
+    /// Watches until the server cancels the watch, which is reported as an error.
     pub async fn run(self, context: Context) -> Printed {
-        let named = Named::new()?;
+        let from_env = Named::new()?;
         if self.interactive {
-            return interactive(context, &named).await;
+            return interactive(context, &from_env).await;
         }
         let has_separator = std::env::args_os().next_back().is_some_and(|word| word == "--");
-        let request = self.request(&named, has_separator)?;
+        let request = self.request(&from_env, has_separator)?;
         let (client, out) = (Rc::new(context.client()?), context.out);
         let feed = Feed::open(client, request).await?;
         follow(&out, feed, &self, None).await?;
         Err(Failure::new(Code::Interrupted, "watch is canceled by the server"))
     }
 
-    fn request(&self, named: &Named, has_separator: bool) -> Result<WatchCreateRequest, Failure> {
+    fn request(
+        &self,
+        from_env: &Named,
+        has_separator: bool,
+    ) -> Result<WatchCreateRequest, Failure> {
         const COUNT: &str = "bad number of arguments";
         if has_separator && self.command.is_empty() {
             let text = format!("{COUNT} (found separator --, but no commands)");
             return Err(Failure::bad_args(text));
         }
-        let words = match (&named.words[..], &self.words[..]) {
+        let words = match (&from_env.words[..], &self.words[..]) {
             ([], words) => words,
-            (named, []) => named,
+            (from_env, []) => from_env,
             _ => {
                 let text = format!("{COUNT} (found conflicting environment key)");
                 return Err(Failure::bad_args(text));
@@ -114,7 +115,7 @@ impl Watch {
     }
 }
 
-/// What the variables name.
+/// The key and range end from the environment.
 struct Named {
     words: Vec<OsString>,
 }
@@ -140,8 +141,8 @@ struct Line {
     watch: Watch,
 }
 
-/// Watches what the lines of standard input name, all at the same time.
-async fn interactive(context: Context, named: &Named) -> Printed {
+/// Runs a concurrent watch for each line of standard input.
+async fn interactive(context: Context, from_env: &Named) -> Printed {
     let (client, out) = (Rc::new(context.client()?), context.out);
     let (sender, mut lines) = mpsc::unbounded();
     std::thread::spawn(move || {
@@ -164,7 +165,7 @@ async fn interactive(context: Context, named: &Named) -> Printed {
         let words = go::words(&line).unwrap_or_default();
         match words.first().and_then(|word| word.to_str()) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
-            Some("watch") if words.len() < 2 && named.words.is_empty() => {
+            Some("watch") if words.len() < 2 && from_env.words.is_empty() => {
                 eprintln!("Invalid command {line} (command type or key is not provided)");
             }
             Some("watch") => {
@@ -172,17 +173,17 @@ async fn interactive(context: Context, named: &Named) -> Printed {
                 let parsed = Line::try_parse_from(words);
                 let invalid = |error| Failure::bad_args(crate::args::failure(&error).to_string());
                 let watch = parsed.map_err(invalid)?.watch;
-                let request = watch.request(named, has_separator)?;
-                let (progress, asked) = mpsc::unbounded();
+                let request = watch.request(from_env, has_separator)?;
+                let (progress, progress_requests) = mpsc::unbounded();
                 watches.push(progress);
                 let (client, out, failed) = (Rc::clone(&client), out.clone(), failed.clone());
                 tokio::task::spawn_local(async move {
                     let followed = async {
                         let feed = Feed::open(client, request).await?;
-                        follow(&out, feed, &watch, Some(asked)).await
+                        follow(&out, feed, &watch, Some(progress_requests)).await
                     };
                     if let Err(failure) = followed.await {
-                        // Sending fails only if the process is already ending.
+                        // Sending fails only if the process is already exiting.
                         let _ = failed.unbounded_send(failure);
                     }
                 });
@@ -195,18 +196,18 @@ async fn interactive(context: Context, named: &Named) -> Printed {
     }
 }
 
-/// Prints changes until the server cancels the watch. Requests the progress of the watch for each message in
-/// `asked`.
+/// Prints changes until the server cancels the watch. Each message on `progress_requests` triggers a progress
+/// request.
 async fn follow(
     out: &Printer,
     mut feed: Feed,
     watch: &Watch,
-    mut asked: Option<mpsc::UnboundedReceiver<()>>,
+    mut progress_requests: Option<mpsc::UnboundedReceiver<()>>,
 ) -> Printed {
     loop {
         let ask = async {
-            if let Some(asked) = &mut asked
-                && asked.next().await.is_some()
+            if let Some(progress_requests) = &mut progress_requests
+                && progress_requests.next().await.is_some()
             {
                 return Ok(None);
             }
@@ -263,7 +264,7 @@ fn show(out: &Printer, response: &WatchResponse, is_diff: bool) -> Printed {
                 event.kv.iter().try_for_each(|kv| out.fields("", kv))
             })
         }
-        // The names are those of a struct of etcd's client.
+        // These field names come from a struct in etcd's client.
         Format::Json => {
             let mut fields = value(response);
             let mut take = |name: &str| fields.get_mut(name).map_or(Value::Null, Value::take);
@@ -288,7 +289,7 @@ fn show(out: &Printer, response: &WatchResponse, is_diff: bool) -> Printed {
     }
 }
 
-/// Executes the command of a watch, if there is one, and waits for its end.
+/// Runs the watch's command, if any, and waits for it to exit.
 async fn execute(command: &[OsString], revision: i64, event: &Event) -> Printed {
     let [program, words @ ..] = command else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
@@ -299,43 +300,37 @@ async fn execute(command: &[OsString], revision: i64, event: &Event) -> Printed 
         .env("ETCD_WATCH_EVENT_TYPE", format!("{:?}", event.r#type().as_str_name()))
         .env("ETCD_WATCH_KEY", go::quoted(&kv.key))
         .env("ETCD_WATCH_VALUE", go::quoted(&kv.value));
-    let ended = process::run(child).await;
-    ended.map_err(|failure| {
+    let outcome = process::run(child).await;
+    outcome.map_err(|failure| {
         let words: Vec<_> = command.iter().map(|word| go::quoted(&kv::bytes(word))).collect();
         eprintln!("command [{}] error ({failure})", words.join(" "));
         Failure::AlreadyPrinted
     })
 }
 
-/// The changes of a range, in order and without gaps.
+/// A range's changes, in order and without gaps.
 pub struct Feed {
     client: Rc<Client>,
-    /// The request that opens the watch again, after the changes that were received.
+    /// The request that reopens the watch after the changes received so far.
     request: WatchCreateRequest,
     stream: Stream,
 }
 
 impl Feed {
-    /// Opens it.
-    ///
-    /// # Errors
-    /// No member answers.
     pub async fn open(client: Rc<Client>, request: WatchCreateRequest) -> Result<Feed, Error> {
         let stream = open(&client, &request).await?;
         Ok(Feed { client, request, stream })
     }
 
-    /// Returns the next response: changes, progress, or the end, which has `canceled` set.
-    ///
-    /// # Errors
-    /// No member answers.
+    /// Returns the next response: events, a progress notification, or a final one with `canceled`
+    /// set.
     pub async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
             let error = match self.stream.next::<WatchResponse>().await {
                 Ok(Some(response)) => {
                     let header = response.header.unwrap_or_default();
                     if response.created && !response.canceled {
-                        // Set the start revision, so that no changes are missed while the watch is opened again.
+                        // Pin the start revision, so that reopening the watch misses no changes.
                         if self.request.start_revision == 0 {
                             self.request.start_revision = header.revision + 1;
                         }
@@ -357,7 +352,7 @@ impl Feed {
         }
     }
 
-    /// Asks the server up to which revision there are no more changes. The answer is a response without changes.
+    /// Requests a progress notification, which arrives as a response without events.
     pub fn ask_for_progress(&mut self) {
         let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
         self.stream.send(&WatchRequest { request_union: Some(request) }, false);
@@ -371,7 +366,6 @@ async fn open(client: &Client, request: &WatchCreateRequest) -> Result<Stream, E
     Ok(stream)
 }
 
-/// Whether a change is a deletion.
 #[must_use]
 pub fn is_delete(event: &Event) -> bool {
     event.r#type() == EventType::Delete

@@ -1,5 +1,5 @@
-//! Files of changes: the revisions of a source in order, each with all its changes and the time at which it arrived. A
-//! file that is complete has an end, and never changes again.
+//! The change file format: a source's revisions in order, each with its changes and arrival time. A
+//! complete file has an end record and is immutable.
 //!
 //! ```text
 //! offset  size  field, little-endian
@@ -8,7 +8,7 @@
 //!     12     4  version   1
 //!     16     8  cluster   ID of the source
 //!     24     8  first     the first revision
-//!     32     8  time      when the file was begun, in milliseconds since 1970; also in records
+//!     32     8  time      creation time; all times are Unix milliseconds
 //!     40     8  zero
 //!     48     …  records, without gaps:
 //!
@@ -23,10 +23,10 @@
 //!
 //! | kind | record | content |
 //! |---|---|---|
-//! | 1 | a revision | for each change in order a varint with the length and an `mvccpb.KeyValue`, whose `version` is 0 for a deletion |
-//! | 2 | at this time, `revision` was the newest one of the source | |
-//! | 3 | a lease that a key has | its ID and its time to live in seconds, 8 bytes each |
-//! | 4 | the end of the file, after `revision` | the earliest and the latest time of its records, 8 bytes each |
+//! | 1 | a revision | one length-delimited `mvccpb.KeyValue` per change, in order; `version` 0 means a deletion |
+//! | 2 | `revision` was the source's latest at this time | |
+//! | 3 | a lease attached to a key | its ID and TTL in seconds, 8 bytes each |
+//! | 4 | the end of the file, after `revision` | the earliest and latest record time, 8 bytes each |
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
@@ -46,44 +46,40 @@ const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 48;
 const RECORD_BYTES: usize = 32;
 
-/// Clocks are often set back by some milliseconds. Times do not follow such a small step.
+/// Clocks often step back by a few milliseconds. Record times ignore steps up to this size.
 const STEP_BACK_MS: i64 = 1000;
 
-/// The kinds of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// All changes of a revision.
+    /// All changes in one revision.
     Changes = 1,
-    /// The newest revision of the source.
+    /// The source's latest revision.
     Newest = 2,
-    /// The time to live of a lease.
+    /// A lease's TTL.
     Lease = 3,
     /// The end of the file.
     End = 4,
 }
 
-/// A record that is read where it is mapped.
+/// A record, borrowed from the mapped file.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    /// What it is.
     pub kind: Kind,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// The revision.
     pub revision: i64,
-    /// The content.
     pub content: &'a [u8],
 }
 
 impl Record<'_> {
-    /// The two numbers that a lease and an end have.
+    /// The two integers in a lease or end record.
     #[must_use]
     pub fn numbers(&self) -> (i64, i64) {
         (number(self.content, 0), number(self.content, 8))
     }
 }
 
-/// The little-endian number at an offset; 0 after the end.
+/// Reads the little-endian integer at `at`; 0 if out of bounds.
 fn number(bytes: &[u8], at: usize) -> i64 {
     let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
     bytes.map_or(0, |bytes| i64::from_le_bytes(*bytes))
@@ -94,14 +90,12 @@ fn number_32(bytes: &[u8], at: usize) -> u32 {
     bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
-/// Revisions and times of a file.
+/// The range of revisions and times that a file covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// The last revision; that before the first one if there is none.
+    /// The last revision, or `first - 1` if the file has none.
     pub last: i64,
-    /// The earliest time.
     pub earliest_ms: i64,
-    /// The latest time.
     pub latest_ms: i64,
 }
 
@@ -113,37 +107,34 @@ impl Extent {
     }
 }
 
-/// A mapped file of changes.
+/// A memory-mapped change file.
 #[derive(Debug)]
 pub struct ChangeFile {
     path: PathBuf,
     map: Mmap,
     /// The first revision.
     pub first: i64,
-    /// ID of the source.
+    /// The source's cluster ID.
     pub cluster: u64,
-    /// Revisions and times.
     pub extent: Extent,
     /// Bytes up to the end of the last valid record.
     pub valid_bytes: u64,
 }
 
 impl ChangeFile {
-    /// Maps a file. Reads all records of a file that is being written, and only the end of a complete one.
-    ///
-    /// # Errors
-    /// [`Failure::File`], [`Failure::Damaged`], [`Failure::Newer`].
+    /// Maps a file. Scans an open file completely, but reads only the end record of a complete one.
     pub fn open(path: &Path, is_complete: bool) -> Result<ChangeFile, Failure> {
-        // SAFETY: an archiver only appends to the file, except at its start, when it removes an unfinished record at
-        // the end. If another process truncates the file, a signal ends this one, and nothing else happens.
+        // SAFETY: the archiver only appends, except at startup, when it truncates a torn final
+        // record. If another process truncates the file, this one dies from a signal, with no other
+        // effect.
         let map = File::open(path).and_then(|file| unsafe { Mmap::map(&file) });
         let map = map.map_err(Failure::file(path))?;
         let damaged = |why: &str| Failure::Damaged { path: path.to_owned(), why: why.to_owned() };
         if !map.starts_with(MAGIC) || map.len() < HEADER_BYTES {
-            return Err(damaged("it has no header of a file of changes"));
+            return Err(damaged("not a change file"));
         }
         if number_32(&map, 8) != crc32c::crc32c(&map[12..HEADER_BYTES]) {
-            return Err(damaged("the checksum of its header is wrong"));
+            return Err(damaged("header checksum mismatch"));
         }
         let version = number_32(&map, 12);
         if version > VERSION {
@@ -159,7 +150,7 @@ impl ChangeFile {
         if is_complete {
             let at = file.map.len().saturating_sub(RECORD_BYTES + 16).max(HEADER_BYTES);
             let end = record(&file.map[at..]).filter(|(record, _)| record.kind == Kind::End);
-            let (end, _) = end.ok_or_else(|| damaged("it has no end"))?;
+            let (end, _) = end.ok_or_else(|| damaged("missing end record"))?;
             let (earliest_ms, latest_ms) = end.numbers();
             file.extent = Extent { last: end.revision, earliest_ms, latest_ms };
         } else {
@@ -175,33 +166,30 @@ impl ChangeFile {
         Ok(file)
     }
 
-    /// The records up to the first invalid one. [`check`](Self::check) tells whether there is one.
+    /// Iterates over the records, stopping at the first invalid one. [`check`](Self::check) detects
+    /// that case.
     #[must_use]
     pub fn records(&self) -> Records<'_> {
         Records { bytes: &self.map, at: HEADER_BYTES }
     }
 
-    /// Reads a complete file to its end.
-    ///
-    /// # Errors
-    /// [`Failure::Damaged`].
+    /// Verifies every record, and fails with [`Failure::Damaged`] on an invalid one.
     pub fn check(&self) -> Result<(), Failure> {
         let mut records = self.records();
         records.by_ref().for_each(drop);
         if records.at as u64 == self.valid_bytes {
             return Ok(());
         }
-        let why = format!("the record at {} is damaged", records.at);
+        let why = format!("the record at {} is corrupt", records.at);
         Err(Failure::Damaged { path: self.path.clone(), why })
     }
 
-    /// The path of the file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The changes of the last revision in the file.
+    /// The changes in the file's last revision.
     #[must_use]
     pub fn last_changes(&self) -> Option<Changes> {
         let record = self.records().filter(|record| record.kind == Kind::Changes).last()?;
@@ -232,7 +220,8 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// The record at the beginning of `bytes`, and its length; `None` if it is incomplete or damaged.
+/// Decodes the record at the start of `bytes` and returns it with its length. `None` if it is
+/// incomplete or corrupt.
 fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
     let content_bytes = number_32(bytes.get(..RECORD_BYTES)?, 4) as usize;
     let len = RECORD_BYTES + content_bytes;
@@ -251,26 +240,22 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
     Some((Record { kind, time_ms, revision, content: &bytes[RECORD_BYTES..] }, len))
 }
 
-/// Appends to a file of changes.
+/// Appends to a change file.
 #[derive(Debug)]
 pub struct Writer {
     path: PathBuf,
     file: BufWriter<File>,
     /// The first revision.
     pub first: i64,
-    /// Revisions and times.
     pub extent: Extent,
-    /// Length of the file.
+    /// The file's length.
     pub bytes: u64,
     is_synced: bool,
     record: Vec<u8>,
 }
 
 impl Writer {
-    /// Makes a file whose first revision is `first`.
-    ///
-    /// # Errors
-    /// [`Failure::File`], as all methods.
+    /// Creates a file whose first revision is `first`.
     pub fn create(
         path: PathBuf,
         cluster: u64,
@@ -285,7 +270,7 @@ impl Writer {
         }
         let crc = crc32c::crc32c(&header[12..]);
         header[8..12].copy_from_slice(&crc.to_le_bytes());
-        // A file with this name always has a header.
+        // Write and rename, so that a file under the final name always has a header.
         let new = path.with_added_extension("new");
         let make = || -> io::Result<File> {
             let mut options = File::options();
@@ -301,7 +286,7 @@ impl Writer {
         Ok(Writer::new(path, file, first, extent, HEADER_BYTES as u64))
     }
 
-    /// Continues a file after its last valid record. What is behind that is an unfinished write, and is removed.
+    /// Reopens a file for appending, truncating any torn write after its last valid record.
     pub fn resume(found: &ChangeFile) -> Result<Writer, Failure> {
         let open = || -> io::Result<File> {
             let mut file = File::options().write(true).open(&found.path)?;
@@ -325,25 +310,25 @@ impl Writer {
     pub fn changes(&mut self, changes: &Changes, time_ms: i64) -> Result<(), Failure> {
         self.append(Kind::Changes, changes.revision, time_ms, |out| {
             for event in &changes.events {
-                let kv = event.kv.as_ref().expect("the reader has read its revision");
-                kv.encode_length_delimited(out).expect("a growing buffer takes everything");
+                let kv = event.kv.as_ref().expect("`Revisions` rejects events without a key");
+                kv.encode_length_delimited(out).expect("writing to a Vec cannot fail");
             }
         })
     }
 
-    /// Notes that the source had this newest revision at this time.
+    /// Records that `revision` was the source's latest at `time_ms`.
     pub fn newest(&mut self, revision: i64, time_ms: i64) -> Result<(), Failure> {
         self.append(Kind::Newest, revision, time_ms, |_| ())
     }
 
-    /// Notes the time to live of a lease.
+    /// Records a lease's TTL.
     pub fn lease(&mut self, id: i64, ttl_s: i64, time_ms: i64) -> Result<(), Failure> {
         self.append(Kind::Lease, self.extent.last, time_ms, |out| {
             out.extend([id, ttl_s].iter().flat_map(|number| number.to_le_bytes()));
         })
     }
 
-    /// Completes the file and makes it durable.
+    /// Appends the end record and syncs the file.
     pub fn end(&mut self) -> Result<&Path, Failure> {
         let Extent { last, earliest_ms, latest_ms } = self.extent;
         self.append(Kind::End, last, latest_ms, |out| {
@@ -353,7 +338,7 @@ impl Writer {
         Ok(&self.path)
     }
 
-    /// Makes everything durable that was appended.
+    /// Makes all appended records durable.
     pub fn sync(&mut self) -> Result<(), Failure> {
         if !self.is_synced {
             let done = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
@@ -378,7 +363,7 @@ impl Writer {
         self.record.resize(RECORD_BYTES, 0);
         fill(&mut self.record);
         let Ok(content_bytes) = u32::try_from(self.record.len() - RECORD_BYTES) else {
-            let text = format!("revision {revision} has more than 4 GiB");
+            let text = format!("revision {revision} is larger than 4 GiB");
             return Err(Failure::Refused(text));
         };
         self.record[4..8].copy_from_slice(&content_bytes.to_le_bytes());
@@ -389,7 +374,7 @@ impl Writer {
         self.record[..4].copy_from_slice(&crc.to_le_bytes());
         self.file.write_all(&self.record).map_err(Failure::file(&self.path))?;
         self.bytes += self.record.len() as u64;
-        // The memory for a very large revision is not kept.
+        // Release the memory used by a very large revision.
         self.record.shrink_to(1 << 20);
         self.is_synced = false;
         self.extent.add((kind == Kind::Changes).then_some(revision), time_ms);

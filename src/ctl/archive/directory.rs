@@ -1,11 +1,11 @@
-//! The files of an archive. Numbers are revisions, with 19 decimal digits.
+//! The layout of an archive directory. N is a revision, padded to 19 decimal digits.
 //!
 //! ```text
-//! N.snapshot       a backup at revision N, as `snapshot save` makes it
-//! N.changes        the changes from revision N on; complete
-//! N.changes.open   the same, which is being written. There is at most one
-//! new.snapshot     a backup that is being saved, also with .part
-//! lock             is locked by the archiver
+//! N.snapshot       a backup at revision N, as written by `snapshot save`
+//! N.changes        a complete change file starting at revision N
+//! N.changes.open   the change file being written; at most one
+//! new.snapshot     a backup being saved (first as new.snapshot.part)
+//! lock             locked by the archiver
 //! ```
 
 use std::fs::{self, DirBuilder, File};
@@ -24,27 +24,23 @@ const SNAPSHOT: &str = ".snapshot";
 const CHANGES: &str = ".changes";
 const OPEN: &str = ".changes.open";
 
-/// Old snapshots that are removed for each new one. If the clock is wrong, so that all seem to be old, most of the archive
-/// is still there when an operator sees it.
+/// Maximum old snapshots removed per new one. If a wrong clock makes them all look old, most of the
+/// archive survives until an operator notices.
 const REMOVED_MAX: usize = 2;
 
-/// The files of an archive by their revisions, in ascending order.
+/// An archive's files, by ascending revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Files {
     path: PathBuf,
-    /// The snapshots.
     pub snapshots: Vec<i64>,
-    /// The complete files of changes, by their first revision.
+    /// The first revision of each complete change file.
     pub changes: Vec<i64>,
-    /// The file of changes that is being written.
+    /// The first revision of the change file being written.
     pub open: Option<i64>,
 }
 
 impl Files {
-    /// Lists the files of the archive in the directory `path`. Others are ignored.
-    ///
-    /// # Errors
-    /// [`Failure::File`].
+    /// Lists the archive in `path`, ignoring unrelated files.
     pub fn list(path: &Path) -> Result<Files, Failure> {
         let mut files = Files { path: path.to_owned(), ..Files::default() };
         for entry in fs::read_dir(path).map_err(Failure::file(path))? {
@@ -65,7 +61,6 @@ impl Files {
         Ok(files)
     }
 
-    /// The path of a snapshot.
     #[must_use]
     pub fn snapshot(&self, revision: i64) -> PathBuf {
         self.path.join(format!("{revision:019}{SNAPSHOT}"))
@@ -75,7 +70,7 @@ impl Files {
         self.path.join(format!("{first:019}{CHANGES}"))
     }
 
-    /// Opens all files of changes, in order, from that with revision `from` on.
+    /// Opens the change files in order, starting with the one that contains revision `from`.
     pub fn changes_from(
         &self,
         from: i64,
@@ -87,7 +82,7 @@ impl Files {
     }
 }
 
-/// The directory of an archiver, which has locked it.
+/// An archive directory, locked for writing.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
@@ -95,10 +90,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Locks the directory, which is made if it is missing. Removes incomplete snapshots.
-    ///
-    /// # Errors
-    /// [`Failure::File`], and [`Failure::Occupied`] if another archiver uses it.
+    /// Creates the directory if needed, locks it, and removes incomplete snapshots. Fails with
+    /// [`Failure::Occupied`] if another archiver holds the lock.
     pub fn open(path: &Path) -> Result<Directory, Failure> {
         let make = DirBuilder::new().recursive(true).mode(0o700).create(path);
         make.map_err(Failure::file(path))?;
@@ -123,22 +116,18 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Lists its files.
-    ///
-    /// # Errors
-    /// [`Failure::File`], as all methods.
     pub fn files(&self) -> Result<Files, Failure> {
         Files::list(&self.path)
     }
 
-    /// The path of a snapshot whose revision is not known yet.
+    /// The path for a snapshot whose revision is not known yet.
     #[must_use]
     pub fn new_snapshot(&self) -> PathBuf {
         self.path.join("new.snapshot")
     }
 
-    /// Gives the new snapshot its name. If there is one with this revision, the new one is removed, because files of an
-    /// archive never change.
+    /// Renames the new snapshot after its revision. If that file already exists, the new one is
+    /// discarded, because archive files are immutable.
     pub fn name_snapshot(&self, revision: i64) -> Result<(), Failure> {
         let (new, path) = (self.new_snapshot(), self.files()?.snapshot(revision));
         let done = if path.exists() { fs::remove_file(&new) } else { fs::rename(&new, &path) };
@@ -146,7 +135,7 @@ impl Directory {
         sync_parent(&path)
     }
 
-    /// Begins a file of changes.
+    /// Creates a change file.
     pub fn begin(&self, cluster: u64, first: i64, time_ms: i64) -> Result<Writer, Failure> {
         let path = self.path.join(format!("{first:019}{OPEN}"));
         let writer = Writer::create(path, cluster, first, time_ms)?;
@@ -154,7 +143,7 @@ impl Directory {
         Ok(writer)
     }
 
-    /// Completes a file of changes. One without revisions is removed.
+    /// Completes a change file, or removes it if it has no revisions.
     pub fn end(&self, writer: &mut Writer) -> Result<(), Failure> {
         let (first, is_empty) = (writer.first, writer.extent.last < writer.first);
         let path = writer.end()?;
@@ -164,8 +153,8 @@ impl Directory {
         sync_parent(path)
     }
 
-    /// Removes what is only needed for moments before `time`: all but the newest of the snapshots that were saved
-    /// before it, with their changes.
+    /// Removes files needed only to restore to before `time`: all but the latest of the snapshots
+    /// saved before then, and their changes.
     pub fn remove_before(&self, time: SystemTime) -> Result<(), Failure> {
         let files = self.files()?;
         let mut old = 0_usize;
@@ -178,9 +167,9 @@ impl Directory {
         let removed = old.saturating_sub(1).min(REMOVED_MAX);
         let (removed, kept) = files.snapshots.split_at(removed);
         let Some(oldest) = kept.first().filter(|_| !removed.is_empty()) else { return Ok(()) };
-        // The changes first: without its snapshot, a file of changes would never be removed.
-        for two in files.changes.windows(2).take_while(|two| two[1] <= oldest + 1) {
-            let path = files.complete(two[0]);
+        // Remove the changes first: a change file without its snapshot would never be cleaned up.
+        for pair in files.changes.windows(2).take_while(|pair| pair[1] <= oldest + 1) {
+            let path = files.complete(pair[0]);
             fs::remove_file(&path).map_err(Failure::file(&path))?;
         }
         for path in removed.iter().map(|revision| files.snapshot(*revision)) {

@@ -1,4 +1,4 @@
-//! Finds the files of an archive that have the state of one moment, and sorts their changes by key.
+//! Finds the archive files needed to restore a point in time, and sorts their changes by key.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,43 +13,39 @@ use super::changes::{ChangeFile, Extent, Kind, Record};
 use super::directory::Files;
 use crate::failure::Failure;
 
-/// Time to live of a lease that has ended before the archiver could ask for it.
+/// The TTL for a lease that expired before the archiver could look it up.
 const TTL_S: i64 = 60;
 
-/// A moment in an archive.
+/// A restore target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
     /// The end of the archive.
     End,
-    /// A time in milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     Time(i64),
-    /// A revision.
     Revision(i64),
 }
 
-/// The files that have the state of a moment.
+/// The files needed to restore one revision.
 #[derive(Debug)]
 pub struct Moment {
-    /// The last snapshot before.
+    /// The latest snapshot at or before `revision`.
     pub snapshot: PathBuf,
-    /// The revision of the moment.
     pub revision: i64,
     snapshot_revision: i64,
     changes: Vec<ChangeFile>,
 }
 
 impl Moment {
-    /// Finds the files in the archive `path`, which an archiver may be writing to.
-    ///
-    /// # Errors
-    /// The archive does not have this moment, or is damaged.
+    /// Finds the files in the archive at `path`, which an archiver may be writing concurrently.
+    /// Fails if the archive does not cover `when` or is corrupt.
     pub fn find(path: &Path, when: When) -> Result<Moment, Failure> {
         let files = Files::list(path)?;
         let Some(oldest) = files.snapshots.first() else {
-            let why = "it has no snapshot of an archive".into();
+            let why = "no archive snapshot found".into();
             return Err(Failure::NotOurs { path: path.to_owned(), why });
         };
-        let newest = *files.snapshots.last().expect("there is one");
+        let newest = *files.snapshots.last().expect("checked above");
         let revision = match when {
             When::Revision(revision) => revision,
             When::End => {
@@ -82,16 +78,13 @@ impl Moment {
         Ok(Moment { snapshot, revision, snapshot_revision, changes })
     }
 
-    /// Bytes of the files with the changes after the snapshot.
+    /// Total size of the change files after the snapshot.
     #[must_use]
     pub fn changes_bytes(&self) -> u64 {
         self.changes.iter().map(|file| file.valid_bytes).sum()
     }
 
-    /// The changes between the snapshot and the moment.
-    ///
-    /// # Errors
-    /// [`Failure::Damaged`].
+    /// Reads and verifies the changes between the snapshot and the target revision.
     pub fn later(&self) -> Result<Later<'_>, Failure> {
         let mut later = Later { revision: Revision(self.revision), ..Later::default() };
         let mut leases = BTreeMap::new();
@@ -126,10 +119,10 @@ impl Moment {
     }
 }
 
-/// The newest revision at a time.
+/// Returns the latest revision at `time_ms`.
 ///
-/// The clock of the archiver can jump, so times do not always ascend. If it has passed this time more than once, there
-/// are several answers. There is also none while the archiver was not connected, if revisions arrived after that.
+/// The archiver's clock can jump, so times are not monotonic. Fails if the clock passed `time_ms`
+/// more than once, or if the archiver was disconnected then and the source changed in the meantime.
 fn revision_at(
     files: impl Iterator<Item = Result<ChangeFile, Failure>>,
     time_ms: i64,
@@ -138,7 +131,7 @@ fn revision_at(
     let shown = |ms: i64| timestamp(ms.max(0).cast_unsigned() * 1000);
     let time = shown(time_ms);
     let (mut begin_ms, mut end_ms) = (None, i64::MIN);
-    // The revision when a later time is seen for the first time, and when this one or an earlier is seen for the last time.
+    // The revision when the clock first passes `time_ms`, and when it was last at or before it.
     let (mut first, mut last) = (None, None);
     let mut revision = 0;
     for file in files {
@@ -164,12 +157,12 @@ fn revision_at(
         }
         last = Some(revision);
         let mut is_before = true;
-        for Record { kind, time_ms: at_ms, revision: of_record, .. } in file.records() {
+        for Record { kind, time_ms: at_ms, revision: record_revision, .. } in file.records() {
             if at_ms > time_ms {
-                if is_before && kind == Kind::Newest && of_record > revision {
+                if is_before && kind == Kind::Newest && record_revision > revision {
                     return refused(format!(
-                        "the archiver was not connected at {time}. Revisions {} to {of_record} came before {}. Choose a \
-                         --revision from {revision} to {of_record}",
+                        "the archiver was not connected at {time}. Revisions {} to {record_revision} came before {}. Choose a \
+                         --revision from {revision} to {record_revision}",
                         revision + 1,
                         shown(at_ms)
                     ));
@@ -178,7 +171,7 @@ fn revision_at(
             }
             is_before = at_ms <= time_ms;
             if kind == Kind::Changes {
-                revision = of_record;
+                revision = record_revision;
             }
             if is_before {
                 last = Some(revision);
@@ -202,8 +195,8 @@ fn revision_at(
     }
 }
 
-/// Changes that follow a backup, sorted by key. They are read where they are mapped. Needs 24 bytes for each change, and
-/// half as much again to sort them.
+/// The changes to apply on top of a backup, sorted by key and borrowed from the mapped files. Uses
+/// 24 bytes per change, plus half as much while sorting.
 #[derive(Debug, Default)]
 pub struct Later<'a> {
     /// The revision after these changes; zero if there are none.
@@ -214,10 +207,10 @@ pub struct Later<'a> {
     next: usize,
 }
 
-/// A change.
+/// One change.
 #[derive(Clone, Copy, Debug)]
 struct Row<'a> {
-    /// An `mvccpb.KeyValue`.
+    /// An encoded `mvccpb.KeyValue`.
     message: &'a [u8],
     /// The sub-revision.
     sub: u32,
@@ -235,7 +228,7 @@ impl<'a> Row<'a> {
 }
 
 impl<'a> Later<'a> {
-    /// Adds the changes of a revision; `None` if they are malformed.
+    /// Adds a revision's changes; `None` if they are malformed.
     fn add(&mut self, record: &Record<'a>) -> Option<()> {
         let mut content = record.content;
         for sub in 0.. {
@@ -252,19 +245,18 @@ impl<'a> Later<'a> {
         Some(())
     }
 
-    /// Whether there are no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// The next key.
+    /// Peeks at the next key.
     #[must_use]
     pub fn key(&self) -> Option<&'a [u8]> {
         self.rows.get(self.next).map(Row::key)
     }
 
-    /// Moves past the next key, and appends its versions, the oldest first.
+    /// Consumes the next key and appends its versions, oldest first.
     pub fn next_into(&mut self, versions: &mut Vec<VersionRef<'a>>) {
         let key = self.key();
         while self.key() == key && key.is_some() {

@@ -1,4 +1,4 @@
-//! Files of changes after crashes, moments by time, and what is kept.
+//! Tests for crash recovery of change files, lookup by time, and retention.
 
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
@@ -19,8 +19,8 @@ fn changes(revision: i64, key: &str) -> Changes {
     Changes { revision, events: vec![Event { kv: Some(kv), ..<_>::default() }] }
 }
 
-/// A directory with these revisions at these times, in seconds. A revision without `=` was the newest one at its time:
-/// `10=2 10=3 50:7` has 2 and 3 at 10 s, and at 50 s the source was at revision 7. `|` begins a file.
+/// Builds an archive from a script. `10=2` appends revision 2 at 10 s, `50:7` records that the
+/// source was at revision 7 at 50 s, and `|` starts a new file.
 fn archive(revisions: &str) -> TempDir {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let files = Directory::open(directory.path()).expect("a new archive");
@@ -48,7 +48,7 @@ fn archive(revisions: &str) -> TempDir {
 }
 
 #[test]
-fn a_time_is_a_revision() {
+fn times_resolve_to_revisions() {
     let at = |archive: &TempDir, second: i64| match Moment::find(
         archive.path(),
         When::Time(second * 1000 + 500),
@@ -80,10 +80,10 @@ fn a_time_is_a_revision() {
 fn a_revision_needs_a_snapshot_and_all_changes_since() {
     let archive = archive("10=2 11=3 | 12=4 13=5 | 50=9 51=10");
     let find = |when| Moment::find(archive.path(), when);
-    let moment = find(When::Revision(4)).expect("all is there");
-    assert_eq!(moment.later().expect("sound").key(), Some(&b"a"[..]));
+    let moment = find(When::Revision(4)).expect("no gap");
+    assert_eq!(moment.later().expect("valid changes").key(), Some(&b"a"[..]));
     for (revision, missing) in [(0, "begins with revision 1"), (6, "6 to 6"), (10, "6 to 10")] {
-        let failure = find(When::Revision(revision)).expect_err("refused").to_string();
+        let failure = find(When::Revision(revision)).expect_err("rejected").to_string();
         assert!(failure.contains(missing), "{failure}");
     }
     File::create(Files::list(archive.path()).expect("a list").snapshot(9)).expect("a file");
@@ -91,7 +91,7 @@ fn a_revision_needs_a_snapshot_and_all_changes_since() {
 }
 
 #[test]
-fn an_unfinished_record_is_removed_and_a_damaged_one_is_found() {
+fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
     let archive = archive("10=2 11=3 | 12=4 13=5");
     let files = Files::list(archive.path()).expect("a list");
     let found: Vec<_> = files.changes_from(0).collect::<Result<_, _>>().expect("files");
@@ -108,12 +108,12 @@ fn an_unfinished_record_is_removed_and_a_damaged_one_is_found() {
     let mut writer = Writer::resume(&torn).expect("an open file");
     writer.changes(&changes(5, "b"), 14_000).expect("written");
     writer.sync().expect("written");
-    assert_eq!(Moment::find(archive.path(), When::End).expect("all is there").revision, 5);
+    assert_eq!(Moment::find(archive.path(), When::End).expect("no gap").revision, 5);
 
     let mut bytes = fs::read(complete.path()).expect("a file");
     bytes[90] ^= 1;
     fs::write(complete.path(), bytes).expect("a file");
-    let moment = Moment::find(archive.path(), When::Revision(3)).expect("its end is sound");
+    let moment = Moment::find(archive.path(), When::Revision(3)).expect("the end record is intact");
     assert!(matches!(moment.later(), Err(Failure::Damaged { .. })));
 }
 
@@ -132,6 +132,6 @@ fn old_files_are_removed_with_their_snapshots() {
     archiver.remove_before(old - Duration::from_secs(450)).expect("removed");
     assert_eq!(files().snapshots, [1, 3, 5, 7], "1 is needed for the time before 3");
     archiver.remove_before(SystemTime::now()).expect("removed");
-    assert_eq!(files().snapshots, [5, 7], "two at once");
+    assert_eq!(files().snapshots, [5, 7], "at most two are removed per call");
     assert_eq!((files().changes, files().open), (vec![6], Some(8)));
 }

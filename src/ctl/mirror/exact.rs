@@ -1,14 +1,15 @@
-//! `make-mirror --exact`: repeats every revision of a source in another cluster, which is a copy of it. So an operator can
-//! go back to an etcd, or move to another cluster, without a stop.
+//! `make-mirror --exact`: replays every revision of a source on a copy of it. This lets an operator
+//! roll back to etcd, or move to another cluster, without downtime.
 //!
-//! The same changes in the same order, in one transaction, give the same revision if nothing else writes. So the revision
-//! of every answer is compared, and the first difference ends the mirror. Leases get the same IDs. The mirror keeps those of
-//! the copy alive, because clients only renew them at the source.
+//! Applying the same changes in the same order, in one transaction, yields the same revision as
+//! long as nothing else writes. The mirror checks the revision of every response and stops at the
+//! first mismatch. Leases keep their IDs. The mirror renews them on the copy, because clients renew
+//! them only on the source.
 //!
 //! ```text
-//! take over   the copy is up to date ─▶ fence: the source refuses all writes, and no lease ends
-//!             ─▶ the last revisions, leases and compactions ─▶ both have the same hash ─▶ the copy can be used
-//!             anything fails or takes too long ─▶ the fence ends, and the source goes on
+//! take over   the copy has caught up ─▶ fence: the source rejects writes, and no lease expires
+//!             ─▶ copy the last revisions, leases and compactions ─▶ the hashes match ─▶ the copy can be used
+//!             on any failure or timeout ─▶ the fence is lifted, and the source continues
 //! ```
 
 use std::cmp::Ordering;
@@ -38,46 +39,42 @@ use crate::print::{Printed, Printer};
 use crate::process;
 use crate::watch::is_delete;
 
-/// Time between two comparisons of leases and compactions.
+/// Interval for syncing leases and compactions.
 const TICK: Duration = Duration::from_secs(10);
-/// Pause after a cluster did not answer.
+/// Delay before retrying an unreachable cluster.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Longest time in which the source refuses writes before the copy has taken over.
+/// Maximum time the source stays fenced during a takeover.
 const FENCE_MAX: Duration = Duration::from_secs(60);
-/// The source may be compacted between the two hashes of a comparison.
+/// Attempts per comparison, since the source may be compacted between the two hashes.
 const COMPARISONS_MAX: usize = 5;
-/// Time to live of a lease that has ended at the source, until its keys are deleted.
+/// The TTL for a lease that no longer exists on the source, until its keys are deleted.
 const TTL_S: i64 = 60;
 
-/// Two clusters with the same revisions.
+/// The configuration of an exact mirror.
 pub struct Exact {
     /// The cluster that clients write to.
     pub source: Rc<Client>,
-    /// The copy.
     pub copy: Rc<Client>,
-    /// Most operations in a transaction of the copy.
+    /// Maximum operations per transaction on the copy.
     pub max_txn_ops: usize,
-    /// Whether the copy takes over as soon as it is up to date.
+    /// Whether the copy takes over as soon as it has caught up.
     pub takes_over: bool,
-    /// Prints progress.
     pub out: Printer,
 }
 
-/// A mirror that is under way.
+/// A running mirror.
 struct Mirror {
     options: Exact,
     leases: Rc<Leases>,
-    /// The revision of the copy.
+    /// The copy's revision.
     revision: i64,
-    /// The compacted revision of the copy, if the mirror has compacted it.
+    /// The revision at which the mirror last compacted the copy.
     compacted: i64,
 }
 
 impl Exact {
-    /// Mirrors until the copy has taken over, or for ever.
-    ///
-    /// # Errors
-    /// The clusters differ, or one of them refuses a request.
+    /// Mirrors until the copy takes over or the process is interrupted. Fails if the clusters
+    /// diverge or either rejects a request.
     pub async fn run(self) -> Printed {
         let mut stopped = pin!(process::stopped());
         let follow = async {
@@ -104,7 +101,7 @@ impl Exact {
 }
 
 impl Mirror {
-    /// Waits for the copy, and compares it with the source.
+    /// Waits for the copy to be reachable and verifies it against the source.
     async fn begin(options: Exact) -> Result<Mirror, Failure> {
         let header = loop {
             match newest(&options.copy).await {
@@ -116,14 +113,14 @@ impl Mirror {
             }
         };
         let leases = Leases::of(Rc::clone(&options.copy)).await?;
-        // A fence of an earlier take-over.
+        // Lift any fence left by an earlier takeover.
         fence(&options.copy, AlarmAction::Deactivate).await?;
         let revision = header.revision;
         let mut mirror = Mirror { options, leases, revision, compacted: 0 };
         let newest = newest(&mirror.options.source).await?.revision;
         if newest < revision {
             return Err(Failure::Refused(format!(
-                "the other cluster is at revision {revision}, this one at {newest}: it is no copy"
+                "the other cluster is at revision {revision}, this one at {newest}: it is not a copy"
             )));
         }
         mirror.compare(newest).await?;
@@ -133,7 +130,7 @@ impl Mirror {
         Ok(mirror)
     }
 
-    /// Repeats all revisions. Ends when the copy is up to date and shall take over.
+    /// Replays revisions. Returns once the copy has caught up, if it is to take over.
     async fn follow(&mut self) -> Printed {
         let source = Rc::clone(&self.options.source);
         let mut revisions = Revisions::after(source, Known::number(self.revision));
@@ -151,7 +148,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Fences the source, and ends the fence if the copy cannot take over.
+    /// Fences the source, and lifts the fence if the takeover fails.
     async fn take_over(&mut self, stop: impl Future<Output = Printed>) -> Printed {
         self.compare_users().await?;
         let source = Rc::clone(&self.options.source);
@@ -161,7 +158,7 @@ impl Mirror {
         let Err(failure) = done else { return Ok(()) };
         let text = match timeout(FENCE_MAX, fence(&source, AlarmAction::Deactivate)).await {
             Ok(Ok(())) => "This cluster accepts writes again",
-            _ => "This cluster may still refuse writes: run `alarm disarm`",
+            _ => "This cluster may still reject writes: run `alarm disarm`",
         };
         Err(Failure::Refused(format!("{failure}. {text}")))
     }
@@ -169,7 +166,7 @@ impl Mirror {
     async fn complete(&mut self) -> Printed {
         let source = Rc::clone(&self.options.source);
         fence(&source, AlarmAction::Activate).await?;
-        // This counts all keys, so the answer waits for all writes that were accepted before.
+        // Counting all keys waits for every write accepted before the fence.
         let (key, range_end) = (ALL.into(), ALL.into());
         let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
         let last = ask(&source, &count).await?.header.unwrap_or_default().revision;
@@ -186,11 +183,11 @@ impl Mirror {
         self.leases.renew_all().await?;
         self.options.say(&format!(
             "The other cluster has everything up to revision {last}, with HashKV {hash}. Clients can use it now. This cluster \
-             refuses all writes until `alarm disarm`"
+             rejects all writes until `alarm disarm`"
         ))
     }
 
-    /// Repeats a revision.
+    /// Replays one revision.
     async fn apply(&mut self, changes: &Changes) -> Printed {
         for event in &changes.events {
             let lease = event.kv.as_ref().map_or(0, |kv| kv.lease);
@@ -217,9 +214,11 @@ impl Mirror {
         Ok(())
     }
 
-    /// Sends a write that makes `revision`. Returns the revision of the copy then. If the connection breaks, this tells
-    /// whether the write was executed. If it is executed only later, the second one changes nothing, unless the key is gone
-    /// again. Then the next revision differs, and the mirror ends.
+    /// Sends the write that should create `revision`, and returns the copy's resulting revision.
+    ///
+    /// If the connection breaks, the copy's revision reveals whether the write was executed. If the
+    /// first attempt lands after that check, the retry is a no-op, unless the key has been deleted
+    /// again. In that case the next revision mismatches and the mirror stops.
     async fn write(&self, write: &Write, revision: i64) -> Result<i64, Failure> {
         let copy = &self.options.copy;
         loop {
@@ -246,7 +245,8 @@ impl Mirror {
         }
     }
 
-    /// Repeats a revision with more changes than a transaction may have: it has deleted ranges, or revoked a lease.
+    /// Builds the write for a revision with too many changes for one transaction, which must have
+    /// deleted ranges or revoked a lease.
     async fn deletion(&self, changes: &Changes) -> Result<Write, Failure> {
         let (copy, events) = (&self.options.copy, &changes.events);
         if let Some(operations) = self.with_ranges(events, 1).await? {
@@ -255,24 +255,24 @@ impl Mirror {
         let first = ask(copy, &RangeRequest { key: key(&events[0]), ..<_>::default() }).await?;
         let id = first.kvs.first().map_or(0, |kv| kv.lease);
         if id != 0 && events.iter().all(is_delete) {
-            let of_lease = ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
-            let of_lease: HashSet<Bytes> = of_lease.into_iter().collect();
-            if of_lease == events.iter().map(key).collect::<HashSet<_>>() {
+            let lease_keys = ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
+            let lease_keys: HashSet<Bytes> = lease_keys.into_iter().collect();
+            if lease_keys == events.iter().map(key).collect::<HashSet<_>>() {
                 return Ok(Write::Revoke(id));
             }
         }
         let operations = self.with_ranges(events, self.options.max_txn_ops).await?;
         operations.map(Write::Txn).ok_or_else(|| {
             Failure::Refused(format!(
-                "revision {} has {} changes. --max-txn-ops must be as high, here and at the other cluster",
+                "revision {} has {} changes. --max-txn-ops must be at least that, here and on the other cluster",
                 changes.revision,
                 events.len()
             ))
         })
     }
 
-    /// The operations for `events`, with one for each run of deleted keys that are adjacent in the copy. `None` if more
-    /// than `operations_max` are needed.
+    /// Converts `events` to operations, merging deleted keys that are adjacent in the copy into
+    /// range deletes. `None` if that takes more than `operations_max`.
     async fn with_ranges(
         &self,
         events: &[Event],
@@ -300,7 +300,7 @@ impl Mirror {
         Ok(Some(operations))
     }
 
-    /// How many of the first keys of `run`, which ascend, have no other key of the copy between them. At least one.
+    /// Counts the leading keys of the ascending `run` that are adjacent in the copy. At least 1.
     async fn count_adjacent(&self, run: &[Event]) -> Result<usize, Failure> {
         // A binary search that tries the whole run first.
         let (mut low, mut high, mut tried) = (1, run.len(), run.len());
@@ -316,7 +316,7 @@ impl Mirror {
         Ok(low)
     }
 
-    /// Copies what a watch does not bring.
+    /// Copies what watches do not report: leases and compactions.
     async fn tick(&mut self) -> Printed {
         self.copy_leases().await?;
         match compacted(&self.options.source).await {
@@ -329,23 +329,24 @@ impl Mirror {
 
     async fn compact(&mut self, revision: i64) -> Printed {
         let request = CompactionRequest { revision, physical: true };
-        ask_unless(&self.options.copy, &request, "has been compacted").await?;
+        call_unless_done(&self.options.copy, &request, "has been compacted").await?;
         self.compacted = revision;
         Ok(())
     }
 
-    /// Grants the leases that the copy lacks, and revokes those that have ended. A lease with keys ends with these.
+    /// Grants leases missing on the copy, and revokes those gone from the source. A lease that
+    /// still has keys is kept until their deletion is replayed.
     async fn copy_leases(&mut self) -> Printed {
         let answer = ask(&self.options.source, &LeaseLeasesRequest {}).await?;
-        let of_source: HashSet<i64> = answer.leases.iter().map(|lease| lease.id).collect();
-        for id in of_source.iter().filter(|id| !self.leases.has(**id)) {
+        let source_leases: HashSet<i64> = answer.leases.iter().map(|lease| lease.id).collect();
+        for id in source_leases.iter().filter(|id| !self.leases.has(**id)) {
             self.copy_lease(*id).await?;
         }
         let copy = &self.options.copy;
-        for id in self.leases.ids().into_iter().filter(|id| !of_source.contains(id)) {
+        for id in self.leases.ids().into_iter().filter(|id| !source_leases.contains(id)) {
             if ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
                 self.leases.forget(id);
-                ask_unless(copy, &LeaseRevokeRequest { id }, "not found").await?;
+                call_unless_done(copy, &LeaseRevokeRequest { id }, "not found").await?;
             }
         }
         Ok(())
@@ -356,15 +357,16 @@ impl Mirror {
         let answer = ask(&self.options.source, &request).await?;
         let ttl = if answer.granted_ttl > 0 { answer.granted_ttl } else { TTL_S };
         let request = LeaseGrantRequest { id, ttl };
-        ask_unless(&self.options.copy, &request, "already exists").await?;
+        call_unless_done(&self.options.copy, &request, "already exists").await?;
         self.leases.add(id);
         Ok(())
     }
 
-    /// Compares the hashes of both clusters at the revision of the copy, which is `newest` if the source has no later one.
-    /// Returns the hash.
+    /// Compares both clusters' hashes at the copy's revision and returns the hash. `newest` is the
+    /// source's latest revision.
     async fn compare(&mut self, newest: i64) -> Result<u32, Failure> {
-        // At the revision of its last compaction, etcd returns the hash from before, except for 0, the newest revision.
+        // At its compacted revision, etcd returns the pre-compaction hash, unless asked for
+        // revision 0 (latest).
         let at_source = if newest == self.revision { 0 } else { self.revision };
         for _ in 0..COMPARISONS_MAX {
             let request = HashKvRequest { revision: at_source };
@@ -387,11 +389,11 @@ impl Mirror {
                 }
             }
         }
-        let text = "this cluster was compacted while both were compared; try again";
+        let text = "this cluster was compacted during the comparison; try again";
         Err(Failure::Refused(text.into()))
     }
 
-    /// Users and roles are in the copy since it was made. Only a new copy can have others.
+    /// Checks that users and roles are unchanged since the copy was made. They are not mirrored.
     async fn compare_users(&self) -> Printed {
         let here = ask(&self.options.source, &AuthStatusRequest {}).await?;
         let there = ask(&self.options.copy, &AuthStatusRequest {}).await?;
@@ -404,7 +406,7 @@ impl Mirror {
     }
 }
 
-/// Raises or ends the alarm CORRUPT, which refuses all writes and stops the end of leases.
+/// Raises or clears the CORRUPT alarm, which blocks all writes and lease expiry.
 async fn fence(client: &Client, action: AlarmAction) -> Printed {
     let alarm = AlarmType::Corrupt as i32;
     let request =
@@ -421,10 +423,7 @@ async fn fence(client: &Client, action: AlarmAction) -> Printed {
     Ok(())
 }
 
-/// Sends a request again and again until it is answered. Only for requests that may be executed more than once.
-///
-/// # Errors
-/// The cluster refuses it.
+/// Retries an idempotent request until it succeeds or is rejected.
 pub async fn ask<C: Call>(client: &Client, request: &C) -> Result<C::Answer, Failure> {
     loop {
         match client.call(request).await {
@@ -434,18 +433,18 @@ pub async fn ask<C: Call>(client: &Client, request: &C) -> Result<C::Answer, Fai
     }
 }
 
-/// As [`ask`]. An answer whose text ends like this means that nothing is left to do.
-async fn ask_unless<C: Call>(client: &Client, request: &C, text: &str) -> Printed {
+/// Like [`ask`], but treats an error ending in `text` as already done.
+async fn call_unless_done<C: Call>(client: &Client, request: &C, text: &str) -> Printed {
     match ask(client, request).await {
         Err(Failure::Command { text: found, .. }) if found.ends_with(text) => Ok(()),
         answer => answer.map(drop),
     }
 }
 
-/// A write of the copy.
+/// A write to the copy.
 enum Write {
     Txn(Vec<RequestOp>),
-    /// The end of a lease.
+    /// Revokes a lease.
     Revoke(i64),
 }
 
@@ -453,13 +452,13 @@ fn key(event: &Event) -> Bytes {
     event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default()
 }
 
-/// Deletes all keys from that of the first event to that of the last one.
+/// A delete covering the first through the last event's key.
 fn span(events: &[Event]) -> DeleteRangeRequest {
     let range_end = [&key(&events[events.len() - 1])[..], &[0]].concat().into();
     DeleteRangeRequest { key: key(&events[0]), range_end, prev_kv: false }
 }
 
-/// Whether the first key that is changed is older than `revision`.
+/// A compare that the first changed key is older than `revision`, which makes retries safe.
 fn older(operations: &[RequestOp], revision: i64) -> Vec<Compare> {
     let key = operations.iter().find_map(|operation| match &operation.request {
         Some(Request::RequestPut(put)) => Some(put.key.clone()),
@@ -476,7 +475,7 @@ fn older(operations: &[RequestOp], revision: i64) -> Vec<Compare> {
     key.map(older).into_iter().collect()
 }
 
-/// The operation that repeats a change.
+/// The operation that replays a change.
 fn operation(event: &Event) -> RequestOp {
     let KeyValue { key, value, lease, .. } = event.kv.clone().unwrap_or_default();
     let request = match is_delete(event) {

@@ -1,4 +1,4 @@
-//! Keeps the leases of a cluster alive whose clients renew them elsewhere.
+//! Keeps a mirror's leases alive, since their clients renew them only on the source.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,34 +14,34 @@ use super::exact::ask;
 use crate::client::{Call as _, Client, Error};
 use crate::failure::Failure;
 
-/// Time between two looks for leases that must be renewed. The shortest lease of etcd has two seconds.
+/// How often to check for due renewals. etcd's minimum TTL is two seconds.
 const TICK: Duration = Duration::from_millis(300);
-/// Time for all renewals of a tick. etcd answers that of an expired lease only after its end.
-const RENEWAL_MAX: Duration = Duration::from_secs(5);
+/// Timeout for one round of renewals. etcd does not respond for an expired lease until it has been
+/// revoked.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The leases of a cluster, each with the time of its next renewal.
+/// A cluster's leases, each with its next renewal time.
 pub struct Leases {
     client: Rc<Client>,
     due: RefCell<BTreeMap<i64, Instant>>,
 }
 
 impl Leases {
-    /// Renews all leases of a cluster, now and from now on.
-    ///
-    /// # Errors
-    /// The cluster refuses the user, or leases have expired.
+    /// Renews all of a cluster's leases and keeps renewing them in the background. Fails if access
+    /// is denied or leases have already expired.
     pub async fn of(client: Rc<Client>) -> Result<Rc<Leases>, Failure> {
         let found = ask(&client, &LeaseLeasesRequest {}).await?.leases;
         let due = found.iter().map(|lease| (lease.id, Instant::now())).collect();
         let leases = Rc::new(Leases { client, due: RefCell::new(due) });
         if !leases.renew().await? {
-            let text = "leases of the other cluster have expired. Begin with a new copy, and start this command before it";
+            let text = "the other cluster's leases have expired. Make a new copy, and start this command before starting the copy";
             return Err(Failure::Refused(text.into()));
         }
         let renewing = Rc::downgrade(&leases);
         tokio::task::spawn_local(async move {
             while let Some(leases) = renewing.upgrade() {
-                // If it fails, the next attempt follows. If none succeeds, leases end, and the next revision differs.
+                // Retried on the next tick. If it keeps failing, leases expire and the mirror
+                // detects a revision mismatch.
                 let _ = leases.renew().await;
                 drop(leases);
                 sleep(TICK).await;
@@ -50,16 +50,13 @@ impl Leases {
         Ok(leases)
     }
 
-    /// Renews all leases once more, so that their clients have the whole time to reach this cluster.
-    ///
-    /// # Errors
-    /// The cluster does not answer.
+    /// Renews every lease, giving clients a full TTL to switch to this cluster.
     pub async fn renew_all(&self) -> Result<(), Error> {
         self.due.borrow_mut().values_mut().for_each(|due| *due = Instant::now());
         self.renew().await.map(drop)
     }
 
-    /// Renews the leases whose time has come. Returns whether the cluster has answered in time.
+    /// Renews the leases that are due. Returns whether the cluster responded in time.
     async fn renew(&self) -> Result<bool, Error> {
         let now = Instant::now();
         let due: Vec<i64> =
@@ -80,27 +77,25 @@ impl Leases {
             }
             Ok(())
         };
-        timeout(RENEWAL_MAX, renew).await.map_or(Ok(false), |done| done.map(|()| true))
+        timeout(RENEWAL_TIMEOUT, renew).await.map_or(Ok(false), |done| done.map(|()| true))
     }
 
-    /// Whether the cluster has this lease.
     #[must_use]
     pub fn has(&self, id: i64) -> bool {
         self.due.borrow().contains_key(&id)
     }
 
-    /// All leases.
     #[must_use]
     pub fn ids(&self) -> Vec<i64> {
         self.due.borrow().keys().copied().collect()
     }
 
-    /// Adds a lease that was granted.
+    /// Starts renewing a newly granted lease.
     pub fn add(&self, id: i64) {
         self.due.borrow_mut().insert(id, Instant::now());
     }
 
-    /// Forgets a lease that is being revoked.
+    /// Stops renewing a lease that is being revoked.
     pub fn forget(&self, id: i64) {
         self.due.borrow_mut().remove(&id);
     }

@@ -1,5 +1,5 @@
-//! Messages as JSON, as Go's `encoding/json` writes the structs of etcd's API: names as declared, zeros left out,
-//! numbers and enums as numbers, bytes in base64.
+//! Converts messages to JSON as Go's `encoding/json` does for etcd's API structs: declared field
+//! names, zero values omitted, integers and enums as numbers, bytes in base64.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,20 +12,20 @@ use serde_json::{Map, Value};
 
 use crate::client::Answer;
 
-/// The fields of an answer.
+/// Converts a response to JSON.
 #[must_use]
 pub fn value<A: Answer>(answer: &A) -> Value {
     message(&answer.encode_to_vec(), A::shape())
 }
 
-/// The fields of a change.
+/// Converts an event to JSON.
 #[must_use]
 pub fn event(event: &Event) -> Value {
     let shape = shape::find("mvccpb.Event").expect("each message of the API has a shape");
     message(&event.encode_to_vec(), shape)
 }
 
-/// Writes JSON in one line. Go escapes what has a meaning in HTML.
+/// Serializes JSON on one line, escaping HTML characters as Go does.
 #[must_use]
 pub fn text(value: &Value) -> String {
     let text = value.to_string();
@@ -44,18 +44,18 @@ pub fn text(value: &Value) -> String {
     out
 }
 
-/// Reads an encoded message. It comes from our own encoder, so it is sound, and its fields are in order.
+/// Decodes a message. It comes from our own encoder, so it is valid and its fields are in order.
 fn message(mut bytes: &[u8], shape: &'static Shape) -> Value {
-    const SOUND: &str = "the encoder's own bytes";
+    const VALID: &str = "our encoder's output is valid";
     let mut fields = Map::new();
     while !bytes.is_empty() {
-        let key = decode_varint(&mut bytes).expect(SOUND);
+        let key = decode_varint(&mut bytes).expect(VALID);
         let at = shape.fields.binary_search_by_key(&(key >> 3), |f| u64::from(f.number));
         let field = &shape.fields[at.expect("the shape has all fields")];
         let value = if key & 7 == 0 {
-            number(decode_varint(&mut bytes).expect(SOUND), field)
+            number(decode_varint(&mut bytes).expect(VALID), field)
         } else {
-            let len = decode_varint(&mut bytes).expect(SOUND) as usize;
+            let len = decode_varint(&mut bytes).expect(VALID) as usize;
             let (inside, _) = bytes.split_at(len);
             bytes.advance(len);
             match field.kind {
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_what_etcdctl_writes() {
+    fn json_matches_etcdctl() {
         let header = Some(ResponseHeader { cluster_id: u64::MAX, revision: 6, ..<_>::default() });
         let kv = KeyValue { key: "a".into(), value: "\0<".into(), lease: -1, ..<_>::default() };
         let answer = RangeResponse { header, kvs: vec![kv.clone(), kv], more: true, count: 0 };

@@ -1,6 +1,6 @@
-//! Tables with borders, and sizes for people, as the tools of etcd print them.
+//! Bordered tables and human-readable sizes, as etcd's tools print them.
 
-/// Makes a table. The names are in the middle of their columns, and the cells are on the right.
+/// Formats a table with centered headings and right-aligned cells.
 #[must_use]
 pub fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     let count = |text: &str| text.chars().count();

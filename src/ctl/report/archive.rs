@@ -1,4 +1,4 @@
-//! A compressed archive for `tar`.
+//! Writes a gzip-compressed tar archive.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -11,19 +11,18 @@ use tar::{Builder, Header};
 
 use super::machine::seconds;
 
-/// An archive with one directory.
+/// An archive with a single top-level directory.
 pub struct Archive {
     folder: String,
     files: Builder<Vec<u8>>,
 }
 
 impl Archive {
-    /// An archive whose files are in the directory `folder`.
     pub fn new(folder: &str) -> Archive {
         Archive { folder: folder.to_owned(), files: Builder::new(Vec::new()) }
     }
 
-    /// Adds a file. Characters in its name that a file system could refuse are replaced.
+    /// Adds a file, replacing characters in its name that a file system might reject.
     pub fn add(&mut self, name: &str, content: &[u8]) {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
         let name = format!("{}/{name}", self.folder).replace(|c| !is_plain(c), "_");
@@ -31,13 +30,10 @@ impl Archive {
         header.set_mode(0o644);
         header.set_mtime(seconds());
         header.set_size(content.len() as u64);
-        self.files.append_data(&mut header, name, content).expect("memory takes it");
+        self.files.append_data(&mut header, name, content).expect("writing to a Vec cannot fail");
     }
 
-    /// Writes the file, which only its owner may read. It must not exist yet.
-    ///
-    /// # Errors
-    /// The file exists or cannot be written.
+    /// Writes the archive to a new file that only its owner can read. Fails if `path` exists.
     pub fn write(self, path: &Path) -> io::Result<()> {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
         let mut packed = GzEncoder::new(file, Compression::default());
@@ -53,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_reads_it() {
+    fn tar_can_extract_the_archive() {
         let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("a.tar.gz");
         let mut archive = Archive::new("report");

@@ -1,4 +1,4 @@
-//! What this machine tells about itself and about the members that run on it.
+//! Collects diagnostics about this machine and the members running on it.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -11,30 +11,30 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// The end of a log that is added.
+/// Size of the log tail to include.
 const LOG_BYTES: u64 = 1 << 20;
 
-/// Lines that are taken from the journal of systemd.
+/// Number of lines to read from the systemd journal.
 const LOG_LINES: &str = "5000";
 
-/// The most that is taken from a file that describes this machine.
+/// Maximum bytes read from each system file.
 const STATE_BYTES: u64 = 64 << 10;
 
-/// The field of log lines with the keys of a request.
+/// The log field that contains a request's keys.
 const KEYS: &str = "request content";
 
-/// Seconds since 1970.
+/// Seconds since the Unix epoch.
 pub fn seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
-/// The time in UTC.
+/// The current time in UTC.
 pub fn time() -> String {
     let text = output("date", &["-u", "+%Y-%m-%d %H:%M:%S"]);
     if text.is_empty() { seconds().to_string() } else { text.trim().to_owned() }
 }
 
-/// Kernel, processors, memory, load, disks and file systems.
+/// Describes the kernel, CPUs, memory, load, disks and file systems.
 pub fn state() -> String {
     let mut text = output("uname", &["-a"]);
     for path in [
@@ -61,17 +61,15 @@ pub fn state() -> String {
     text + "\n== df\n" + &output("df", &["-hT"])
 }
 
-/// What a command prints. Nothing if it cannot be started.
+/// Returns a command's stdout, or an empty string if it cannot be started.
 fn output(program: &str, arguments: &[&str]) -> String {
     let done = Command::new(program).args(arguments).output();
     done.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default()
 }
 
-/// The ends of the logs of the members with these command lines (as [`without_secrets`] shows them) that run on this machine, and of the files `more`, without
-/// the keys of requests.
-///
-/// # Errors
-/// A file of `more` cannot be read.
+/// Returns the log tails of local processes with these command lines (as redacted by
+/// [`without_secrets`]) and of the files in `more`, with request keys removed. Fails if a file in
+/// `more` cannot be read.
 pub fn logs(
     command_lines: &[&[String]],
     more: &[PathBuf],
@@ -83,8 +81,8 @@ pub fn logs(
         let words: Vec<&str> = words.trim_end_matches('\0').split('\0').collect();
         let shown = without_secrets(words.iter().map(|word| (*word).to_owned()));
         if command_lines.iter().any(|line| !line.is_empty() && **line == shown) {
-            let number = process.file_name().to_string_lossy().into_owned();
-            logs.extend(log_of(&path, &number, &words).map(|log| (format!("{number}.txt"), log)));
+            let pid = process.file_name().to_string_lossy().into_owned();
+            logs.extend(log_of(&path, &pid, &words).map(|log| (format!("{pid}.txt"), log)));
         }
     }
     for path in more {
@@ -94,8 +92,9 @@ pub fn logs(
     Ok(logs.into_iter().map(|(name, log)| (name, without_keys(&log))).collect())
 }
 
-/// The log of a process: the file that its flags name, or its standard error if that is a file, or what systemd has.
-fn log_of(process: &Path, number: &str, words: &[&str]) -> Option<String> {
+/// Finds a process's log: the file named by its flags, its stderr if that is a file, or the systemd
+/// journal.
+fn log_of(process: &Path, pid: &str, words: &[&str]) -> Option<String> {
     let at = words.iter().position(|word| word.trim_start_matches('-').starts_with("log-outputs"));
     let outputs =
         at.and_then(|at| words[at].split_once('=').map(|it| it.1).or(words.get(at + 1).copied()));
@@ -103,8 +102,8 @@ fn log_of(process: &Path, number: &str, words: &[&str]) -> Option<String> {
     let files = files.map(|file| process.join("cwd").join(file)).chain([process.join("fd/2")]);
     let mut found = files.filter(|path| path.is_file()).filter_map(|path| end_of(&path).ok());
     found.next().or_else(|| {
-        let number = format!("_PID={number}");
-        let lines = output("journalctl", &[&number, "-n", LOG_LINES, "-o", "cat", "--no-pager"]);
+        let pid = format!("_PID={pid}");
+        let lines = output("journalctl", &[&pid, "-n", LOG_LINES, "-o", "cat", "--no-pager"]);
         Some(lines).filter(|lines| !lines.is_empty())
     })
 }
@@ -118,7 +117,7 @@ fn end_of(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&end).into_owned())
 }
 
-/// Removes the keys of slow requests, in both formats of log lines.
+/// Redacts the keys of slow requests, in both log formats.
 fn without_keys(log: &str) -> String {
     let mut text = String::with_capacity(log.len());
     for line in log.lines() {
@@ -140,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logs_lose_the_keys_of_requests() {
+    fn request_keys_are_redacted_from_logs() {
         let log = r#"{"msg":"request stats","request content":"key:\"secret\" ","took":"1s"}
 12:00 warn request stats {"took": "1s", "request content": "key:\"secret\" "}
 {"msg":"ready"}
@@ -159,7 +158,7 @@ mod tests {
         let stderr = file.reopen().expect("the same file");
         let mut child =
             Command::new("sleep").args(["60.25"]).stderr(stderr).spawn().expect("sleep");
-        // The child can run already, and not have its arguments yet.
+        // The child may be running before its arguments are visible.
         let arguments = format!("/proc/{}/cmdline", child.id());
         while fs::read(&arguments).expect("a process").is_empty() {
             std::thread::yield_now();
@@ -167,7 +166,7 @@ mod tests {
         let words = ["sleep".to_owned(), "60.25".to_owned()];
         let logs = logs(&[&words, &[]], &[file.path().to_owned()]);
         child.kill().expect("it runs");
-        child.wait().expect("it ends");
+        child.wait().expect("it exits");
         let logs: Vec<String> = logs.expect("readable").into_iter().map(|(_, log)| log).collect();
         assert_eq!(logs, ["a line\n", "a line\n"]);
     }

@@ -1,42 +1,40 @@
-//! Finds what stands out in a cluster, and says it in plain words. Each rule looks at one thing, the most urgent first.
+//! Detects problems in a cluster and describes them in plain language. Each rule checks one thing;
+//! the most urgent come first.
 
 use serde_json::Value;
 
 use crate::load::time;
 use crate::top::{Sample, quantile, since};
 
-/// A write of the logs that takes longer is slow. etcd recommends the same.
+/// WAL writes slower than this are reported, following etcd's recommendation.
 const DISK_MS: f64 = 10.0;
 
-/// Fewer writes between the two readings say little, so all writes since the start are taken.
+/// With fewer writes between the two samples, all writes since startup are used instead.
 const WRITES_MIN: f64 = 10.0;
 
-/// A member that is further behind does not keep up.
+/// A member this many revisions behind is reported as lagging.
 const LAG_MAX: f64 = 1000.0;
 
-/// More time for a message and its answer makes elections likely, with the default `--election-timeout`.
+/// A longer round trip makes elections likely with the default `--election-timeout`.
 const ROUND_TRIP_MS: f64 = 50.0;
 
-/// A quota, the processors or the open files are almost used up.
-const ALMOST: f64 = 0.8;
+/// Utilization at which the quota, CPUs or file descriptors are reported.
+const UTILIZATION_MAX: f64 = 0.8;
 
-/// Requests that take longer stand out.
+/// Slower requests are reported.
 const REQUEST_MS: f64 = 1000.0;
 
-/// What is known about a member.
 #[derive(Clone, Default)]
 pub struct Facts {
-    /// Its name.
     pub name: String,
-    /// Where it was asked.
     pub endpoint: String,
-    /// Program and version.
+    /// Server name and version.
     pub release: String,
-    /// Why it does not answer.
+    /// Why the member is unreachable.
     pub error: Option<String>,
-    /// Its metrics at two moments.
+    /// Two consecutive metric samples.
     pub samples: Option<(Sample, Sample)>,
-    /// Other members, and how long a message to them and the answer take, in milliseconds.
+    /// Round-trip time to each peer, in milliseconds.
     pub round_trips: Vec<(String, f64)>,
 }
 
@@ -45,7 +43,7 @@ impl Facts {
         self.samples.as_ref().and_then(|(_, now)| now.get(name)).unwrap_or_default()
     }
 
-    /// The time that a write of the logs takes in this part of the cases, in milliseconds.
+    /// The WAL write latency at quantile `part`, in milliseconds.
     fn disk(&self, part: f64) -> Option<f64> {
         let (before, now) = self.samples.as_ref()?;
         let recent = since(&now.disk, &before.disk);
@@ -54,7 +52,7 @@ impl Facts {
     }
 }
 
-/// The mean times between a member and each other one, from its page `/metrics`.
+/// Reads the mean round-trip time to each peer from a member's `/metrics`.
 pub fn round_trips(page: &str) -> Vec<(String, f64)> {
     const NAME: &str = "etcd_network_peer_round_trip_time_seconds_";
     let value = |kind: &str, id: &str| {
@@ -70,8 +68,8 @@ pub fn round_trips(page: &str) -> Vec<(String, f64)> {
     ids.filter_map(mean).collect()
 }
 
-/// What stands out, in sentences. `alarms` are pairs of a member and a kind, `slow` is sorted by time, and `now` are the
-/// seconds since 1970.
+/// Returns one sentence per finding. `alarms` holds (member, alarm type) pairs, `slow` is sorted
+/// slowest first, and `now` is in Unix seconds.
 pub fn verdict(
     members: &[Facts],
     alarms: &[(String, &str)],
@@ -79,40 +77,42 @@ pub fn verdict(
     now: u64,
 ) -> Vec<String> {
     let mut found = silent(members);
-    let answering: Vec<&Facts> = members.iter().filter(|member| member.samples.is_some()).collect();
+    let responding: Vec<&Facts> =
+        members.iter().filter(|member| member.samples.is_some()).collect();
     for (name, alarm) in alarms {
         found.push(match *alarm {
             "NOSPACE" => format!(
-                "{name} has raised the alarm NOSPACE: writes that need space are refused. Delete keys and compact, then run \
+                "{name} has raised the NOSPACE alarm: writes that need space are rejected. Delete keys and compact, then run \
                  `coredctl alarm disarm`."
             ),
             alarm => format!("{name} has raised the alarm {alarm}."),
         });
     }
-    for member in &answering {
+    for member in &responding {
         let name = &member.name;
         if member.get("etcd_server_has_leader") == 0.0 {
-            found.push(format!("{name} knows no leader, so it cannot write."));
+            found.push(format!("{name} has no leader, so it cannot write."));
         }
         if member.get("cored_disk_full") > 0.0 {
             found.push(format!("{name}'s disk is full."));
         }
-        let hanging = member.get("cored_wal_unfinished_write_seconds");
-        if hanging > 1.0 {
-            found.push(format!("{name}'s disk hangs: a write has not ended for {hanging:.0} s."));
+        let stalled_s = member.get("cored_wal_unfinished_write_seconds");
+        if stalled_s > 1.0 {
+            found.push(format!(
+                "{name}'s disk has stalled: a write has been pending for {stalled_s:.0} s."
+            ));
         }
     }
-    found.extend(slow_disks(&answering));
-    found.extend(behind(&answering));
-    for member in &answering {
+    found.extend(slow_disks(&responding));
+    found.extend(behind(&responding));
+    for member in &responding {
         found.extend(worn(member, now));
     }
-    found.extend(releases(&answering));
+    found.extend(releases(&responding));
     found.extend(slow_requests(slow));
     if found.is_empty() {
-        let disk = answering.iter().filter_map(|it| it.disk(0.99)).reduce(f64::max);
-        let disk =
-            disk.map(|ms| format!(" 99 of 100 writes to their disks take at most {}.", time(ms)));
+        let disk = responding.iter().filter_map(|it| it.disk(0.99)).reduce(f64::max);
+        let disk = disk.map(|ms| format!(" 99% of disk writes take at most {}.", time(ms)));
         found.push(format!("Nothing stands out.{}", disk.unwrap_or_default()));
     }
     found
@@ -122,7 +122,7 @@ fn silent(members: &[Facts]) -> Vec<String> {
     let mut found = Vec::new();
     for Facts { name, endpoint, error, samples, .. } in members {
         match error {
-            Some(error) => found.push(format!("{name} does not answer at {endpoint}: {error}.")),
+            Some(error) => found.push(format!("{name} is not responding at {endpoint}: {error}.")),
             None if samples.is_none() => {
                 found.push(format!(
                     "{name} has no metrics at {endpoint}, so little is known about it."
@@ -135,7 +135,7 @@ fn silent(members: &[Facts]) -> Vec<String> {
     if silent > 0 && silent * 2 >= members.len() {
         let all = members.len();
         found.push(format!(
-            "Only {} of {all} members answer. Without a majority nobody can write.",
+            "Only {} of {all} members are responding. Writes need a majority.",
             all - silent
         ));
     }
@@ -152,15 +152,12 @@ fn slow_disks(members: &[&Facts]) -> Vec<String> {
     let others = slowest(false).map(|ms| format!(", the others {}", time(ms))).unwrap_or_default();
     let mut found = Vec::new();
     for (name, ms) in times.iter().filter(|(_, ms)| *ms >= DISK_MS) {
-        found.push(format!("{name}'s disk needs {} for a write{others}.", time(*ms)));
+        found.push(format!("{name}'s disk takes {} per write{others}.", time(*ms)));
     }
     if found.is_empty() {
         for (name, ms) in members.iter().filter_map(|it| Some((&it.name, it.disk(0.99)?))) {
             if ms >= 10.0 * DISK_MS {
-                found.push(format!(
-                    "One of 100 writes to {name}'s disk takes {} or more.",
-                    time(ms)
-                ));
+                found.push(format!("1% of writes to {name}'s disk take {} or more.", time(ms)));
             }
         }
     }
@@ -173,7 +170,7 @@ fn behind(members: &[&Facts]) -> Vec<String> {
     let lag = |member: &&&Facts| newest - revision(member) >= LAG_MAX;
     let line = |member: &&Facts| {
         format!(
-            "{} is {} revisions behind the newest member.",
+            "{} is {} revisions behind the most up-to-date member.",
             member.name,
             newest - revision(member)
         )
@@ -181,12 +178,12 @@ fn behind(members: &[&Facts]) -> Vec<String> {
     members.iter().filter(lag).map(line).collect()
 }
 
-/// What a member has too little of, and whom it reaches slowly.
+/// Reports nearly exhausted resources, frequent leader changes and slow peer links.
 fn worn(member: &Facts, now: u64) -> Vec<String> {
     let (name, get) = (&member.name, |name| member.get(name));
     let mut found = Vec::new();
     let mut almost = |used: f64, all: f64, text: &str| {
-        if all > 0.0 && used / all >= ALMOST {
+        if all > 0.0 && used / all >= UTILIZATION_MAX {
             found.push(format!("{name} uses {:.0} % of {text}.", used / all * 100.0));
         }
     };
@@ -194,19 +191,19 @@ fn worn(member: &Facts, now: u64) -> Vec<String> {
     almost(
         get("etcd_mvcc_db_total_size_in_use_in_bytes"),
         quota,
-        "its quota; at 100 % writes are refused",
+        "its quota; at 100 % writes are rejected",
     );
-    almost(get("process_open_fds"), get("process_max_fds"), "the files that it may open");
+    almost(get("process_open_fds"), get("process_max_fds"), "its open file limit");
     let cpu = member.samples.as_ref();
     let cpu = cpu.and_then(|(before, now)| now.rate(before, "process_cpu_seconds_total"));
     almost(cpu.unwrap_or_default(), get("cored_cores"), "its cores");
     let changes = get("etcd_server_leader_changes_seen_total");
     let hours = (now as f64 - get("process_start_time_seconds")) / 3600.0;
     if changes > 3.0 && changes / hours > 1.0 {
-        found.push(format!("{name} has seen {changes} changes of the leader in {hours:.1} hours."));
+        found.push(format!("{name} has seen {changes} leader changes in {hours:.1} hours."));
     }
     for (to, ms) in member.round_trips.iter().filter(|(_, ms)| *ms >= ROUND_TRIP_MS) {
-        found.push(format!("A message from {name} to {to} and the answer take {}.", time(*ms)));
+        found.push(format!("A round trip from {name} to {to} takes {}.", time(*ms)));
     }
     found
 }
@@ -218,7 +215,7 @@ fn releases(members: &[&Facts]) -> Option<String> {
     Some(format!("Members run different releases: {} {}, {} {}.", a.0, a.1, b.0, b.1))
 }
 
-/// Where most of the time of the slow requests went.
+/// Summarizes where slow requests spent most of their time.
 fn slow_requests(slow: &[Value]) -> Option<String> {
     let number = |request: &Value, name: &str| request[name].as_f64().unwrap_or_default();
     let slow: Vec<&Value> = slow.iter().filter(|it| number(it, "took_ms") >= REQUEST_MS).collect();
@@ -228,7 +225,7 @@ fn slow_requests(slow: &[Value]) -> Option<String> {
         ("disk_ms", "waiting for the disk"),
         ("replication_ms", "waiting for other members"),
         ("read_ms", "reading keys"),
-        ("reply_ms", "sending long answers"),
+        ("reply_ms", "sending large responses"),
     ];
     let sum = |part: &str| slow.iter().map(|request| number(request, part)).sum::<f64>();
     let (_, most) = parts.into_iter().max_by(|a, b| sum(a.0).total_cmp(&sum(b.0)))?;
@@ -244,9 +241,9 @@ mod tests {
 
     use super::*;
 
-    /// A member whose disk has needed `ms` for 100 writes.
+    /// A member whose 100 disk writes each took `ms`.
     fn member(name: &str, ms: u32, more: &str) -> Facts {
-        let began = Instant::now();
+        let started = Instant::now();
         let page = |writes: u32| {
             let le = f64::from(ms) / 1000.0;
             format!(
@@ -259,7 +256,7 @@ etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {writes}
             )
         };
         let samples = [(0, 0), (100, 2)]
-            .map(|(writes, s)| Sample::parse(&page(writes), began + Duration::from_secs(s)));
+            .map(|(writes, s)| Sample::parse(&page(writes), started + Duration::from_secs(s)));
         let release = "etcd 3.7.3".to_owned();
         Facts { name: name.to_owned(), release, samples: Some(samples.into()), ..Facts::default() }
     }
@@ -267,17 +264,14 @@ etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {writes}
     #[test]
     fn names_the_slow_disk() {
         let members = [member("m1", 1, ""), member("m2", 80, ""), member("m3", 1, "")];
-        let expected = ["m2's disk needs 79.6 ms for a write, the others 995 µs."];
+        let expected = ["m2's disk takes 79.6 ms per write, the others 995 µs."];
         assert_eq!(verdict(&members, &[], &[], 0), expected);
         let found = verdict(&members[..1], &[], &[], 0);
-        assert_eq!(
-            found,
-            ["Nothing stands out. 99 of 100 writes to their disks take at most 1000 µs."]
-        );
+        assert_eq!(found, ["Nothing stands out. 99% of disk writes take at most 1000 µs."]);
     }
 
     #[test]
-    fn says_what_else_stands_out() {
+    fn reports_other_problems() {
         let newest = "etcd_debugging_mvcc_current_revision 9000\n";
         let old = "etcd_debugging_mvcc_current_revision 2000\netcd_server_quota_backend_bytes 100
 etcd_mvcc_db_total_size_in_use_in_bytes 90\nprocess_start_time_seconds 3600
@@ -290,12 +284,12 @@ etcd_server_leader_changes_seen_total 9\n";
         members[2].error = Some("connection refused".to_owned());
         let slow = [json!({"took_ms": 2500.0, "disk_ms": 2400.0, "queue_ms": 100.0})];
         let expected = [
-            "c does not answer at c:2379: connection refused.",
+            "c is not responding at c:2379: connection refused.",
             "b has raised the alarm CORRUPT.",
-            "b is 7000 revisions behind the newest member.",
-            "b uses 90 % of its quota; at 100 % writes are refused.",
-            "b has seen 9 changes of the leader in 1.0 hours.",
-            "A message from b to a and the answer take 80.0 ms.",
+            "b is 7000 revisions behind the most up-to-date member.",
+            "b uses 90 % of its quota; at 100 % writes are rejected.",
+            "b has seen 9 leader changes in 1.0 hours.",
+            "A round trip from b to a takes 80.0 ms.",
             "Members run different releases: a etcd 3.7.3, b cored 0.2.0.",
             "In the last hour, requests took up to 2.50 s. Most of that time went into waiting for the disk.",
         ];
@@ -304,7 +298,7 @@ etcd_server_leader_changes_seen_total 9\n";
     }
 
     #[test]
-    fn reads_the_times_between_members() {
+    fn parses_peer_round_trip_times() {
         let page = "etcd_network_peer_round_trip_time_seconds_bucket{To=\"ab\",le=\"0.1\"} 4
 etcd_network_peer_round_trip_time_seconds_sum{To=\"ab\"} 0.2
 etcd_network_peer_round_trip_time_seconds_count{To=\"ab\"} 4

@@ -1,40 +1,37 @@
-//! What a member reports at one moment on its page `/metrics`, and rates and latencies from two such moments. Most
-//! metrics are those of etcd.
+//! Parses a member's `/metrics`, and derives rates and latencies from two samples. Most of the
+//! metrics are etcd's.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// Numbers of events that took at most so many seconds, cumulative and in ascending order.
+/// Histogram buckets as (upper bound in seconds, cumulative count), in ascending order.
 pub type Buckets = Vec<(f64, f64)>;
 
-/// The calls of a method.
+/// Call statistics for one method.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Calls {
-    /// Messages from clients. So each renewal of a lease counts, although they come on one stream.
+    /// Messages from clients, so each lease renewal counts even though they share a stream.
     pub received: f64,
-    /// Calls that have failed.
     pub failed: f64,
-    /// How long they took. etcd knows that only with `--metrics extensive`.
+    /// Call durations. etcd reports them only with `--metrics extensive`.
     pub took: Buckets,
 }
 
-/// A page `/metrics`.
+/// One scrape of `/metrics`.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// When it was read.
     pub at: Instant,
-    /// By the names of the methods.
+    /// Keyed by method name.
     pub methods: BTreeMap<String, Calls>,
-    /// The durations of durable writes.
+    /// WAL sync durations.
     pub disk: Buckets,
-    /// The ID of the member, in hexadecimal.
+    /// The member ID, in hexadecimal.
     pub id: String,
     /// All metrics without labels.
     plain: BTreeMap<String, f64>,
 }
 
 impl Sample {
-    /// Reads a page.
     #[must_use]
     pub fn parse(page: &str, at: Instant) -> Sample {
         let (methods, plain) = Default::default();
@@ -59,7 +56,7 @@ impl Sample {
                 "cored_request_duration_seconds_bucket" => {
                     sample.methods.entry(method).or_default().took.extend(bucket());
                 }
-                // Streams last as long as their clients want.
+                // A stream's duration is up to its client, so it is not a latency.
                 "grpc_server_handling_seconds_bucket" if label("grpc_type") == Some("unary") => {
                     coarse.push((method, bucket()));
                 }
@@ -72,7 +69,7 @@ impl Sample {
                 _ => {}
             }
         }
-        // The finer buckets of cored come first.
+        // Prefer cored's finer buckets.
         let has_fine = sample.methods.values().any(|calls| !calls.took.is_empty());
         for (method, bucket) in coarse.into_iter().filter(|_| !has_fine) {
             sample.methods.entry(method).or_default().took.extend(bucket);
@@ -80,19 +77,20 @@ impl Sample {
         sample
     }
 
-    /// A metric without labels. `None` if the server does not have it.
+    /// Returns an unlabelled metric, or `None` if the server lacks it.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<f64> {
         self.plain.get(name).copied()
     }
 
-    /// How fast a metric has grown since `before`, for each second.
+    /// A counter's per-second rate since `before`.
     #[must_use]
     pub fn rate(&self, before: &Sample, name: &str) -> Option<f64> {
         Some(self.each_second(before, self.get(name)? - before.get(name)?))
     }
 
-    /// A growth since `before`, for each second. A server that was restarted counts from 0 again.
+    /// Converts `growth` since `before` to a per-second rate. Negative growth, from a restart,
+    /// yields 0.
     #[must_use]
     pub fn each_second(&self, before: &Sample, growth: f64) -> f64 {
         growth.max(0.0) / (self.at - before.at).as_secs_f64().max(0.001)
@@ -104,14 +102,14 @@ fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
     rest.split_once('"').map(|(value, _)| value)
 }
 
-/// The events since `before`.
+/// Subtracts `before` from `now`.
 #[must_use]
 pub fn since(now: &Buckets, before: &Buckets) -> Buckets {
     let earlier = |at: usize| before.get(at).map_or(0.0, |(_, count)| *count);
     now.iter().enumerate().map(|(at, (le, count))| (*le, (count - earlier(at)).max(0.0))).collect()
 }
 
-/// Adds up buckets with the same bounds.
+/// Adds buckets that have the same bounds.
 pub fn add(sum: &mut Buckets, more: &Buckets) {
     if sum.is_empty() {
         return sum.clone_from(more);
@@ -119,7 +117,7 @@ pub fn add(sum: &mut Buckets, more: &Buckets) {
     sum.iter_mut().zip(more).for_each(|(sum, more)| sum.1 += more.1);
 }
 
-/// The milliseconds within which this part of the events was done. `None` without events.
+/// Estimates quantile `part` in milliseconds. `None` if the histogram is empty.
 #[must_use]
 pub fn quantile(buckets: &Buckets, part: f64) -> Option<f64> {
     let rank = part * buckets.last().filter(|(_, count)| *count > 0.0)?.1;
@@ -153,7 +151,7 @@ process_cpu_seconds_total 1.5e+00
 ";
 
     #[test]
-    fn reads_the_page_of_an_etcd() {
+    fn parses_etcd_metrics() {
         let now = Instant::now();
         let sample = Sample::parse(PAGE, now);
         let took = vec![(0.005, 8.0), (f64::INFINITY, 10.0)];
