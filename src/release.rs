@@ -1,5 +1,5 @@
 //! Format versions: which cored release introduced each on-disk and wire format. The resulting
-//! compatibility guarantees are in `docs/operations.md`, section "Upgrades".
+//! compatibility guarantees are in `docs/operations/upgrades.md`.
 //!
 //! Members write and send only what the [`ClusterVersion`] allows, so every encoder takes a
 //! release. A record, message or file with different fields gets a new tag or version number, which

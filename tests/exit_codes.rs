@@ -1,5 +1,5 @@
 //! Exit codes, which let a supervisor distinguish a bad flag from a broken disk, and a few metrics.
-//! The codes are listed in `docs/operations.md`.
+//! The codes are listed in `docs/operations/troubleshooting.md`.
 
 mod common;
 

@@ -1,5 +1,5 @@
 # 1, 3 or 5. It cannot be changed later by this chart, because members must be told of each new one:
-# docs/operations.md, "Members come and go".
+# docs/operations/cluster.md.
 members: 3
 
 image:

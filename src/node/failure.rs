@@ -119,7 +119,7 @@ pub enum Failure {
          again, and move the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save FILE`, \
          `coredctl snapshot restore FILE --data-dir NEW` of this release, `cored --data-dir NEW`. Without downtime, from \
          0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, \
-         `coredctl follow take-over`. See \"Upgrades\" in docs/operations.md"
+         `coredctl follow take-over`. See docs/operations/upgrades.md"
     )]
     Preview { path: PathBuf },
     /// The file was written by a newer release.
@@ -188,7 +188,7 @@ fn contradiction_advice(contradiction: &Contradiction) -> String {
 
 /// Advice for a binary that is older than its data.
 const DOWNGRADE_ADVICE: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
-     downgrade enable`, see \"Upgrades\" in docs/operations.md";
+     downgrade enable`, see docs/operations/upgrades.md";
 
 /// Advice for a full disk.
 fn remedy(is_full: bool) -> &'static str {

@@ -1,6 +1,6 @@
 {{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- if and $old (ne (int $old.spec.replicas) (int .Values.members)) }}
-{{- fail "The number of members cannot be changed by this chart: see docs/operations.md, Members come and go" }}
+{{- fail "The number of members cannot be changed by this chart: see docs/operations/cluster.md" }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet

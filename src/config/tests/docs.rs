@@ -1,4 +1,4 @@
-//! Checks that the flag list in `docs/operations.md` matches the flag table.
+//! Checks that the flag list in `docs/operations/flags.md` matches the flag table.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -39,7 +39,7 @@ fn row(text: &mut String, flag: &Flag) {
 
 #[test]
 fn the_documentation_has_all_flags() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations/flags.md");
     let text = std::fs::read_to_string(&path).expect("the documentation");
     let (before, rest) = text.split_once(BEGIN).expect("the beginning of the list");
     let (found, after) = rest.split_once(END).expect("the end of the list");

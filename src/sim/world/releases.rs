@@ -1,5 +1,5 @@
 //! A simulated operator who does a rolling upgrade to the next release and then a downgrade, as in
-//! the "Upgrades" section of `docs/operations.md`. Sometimes a member is downgraded too early.
+//! the "Upgrades" section of `docs/operations/upgrades.md`. Sometimes a member is downgraded too early.
 
 use cored_wal::disk::memory::Crash;
 
