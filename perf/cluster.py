@@ -5,8 +5,8 @@ Usage: perf/cluster.py --etcd-dir DIR [--cored PATH] [--loadgen PATH] [--rounds 
 
 - puts by 1,000 clients and by one, linearizable ranges through all members: CPU of all three members by operation, rate
   and latency;
-- kill -9 of the leader, and its orderly stop, under four writers with a deadline of a second: the longest time in which no
-  put was acknowledged;
+- the longest gap between acknowledged puts of four writers with a one-second deadline, when the leader is killed, shut down
+  or frozen. A frozen leader (SIGSTOP) closes no connections, so to its peers it looks like a lost machine;
 - the CPU that a cluster uses when nobody asks it anything.
 
 Ratios are taken within a round, where all rows follow each other within seconds, and then the median.
@@ -27,6 +27,9 @@ import sys
 import tempfile
 import threading
 import time
+
+from measure import status_mib
+from report import commit
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 MEMBERS = 3
@@ -116,7 +119,7 @@ class Cluster:
                 "p99": row["response_ms"]["p99"]}
 
     def without(self, how):
-        """Ends the leader under writers, starts it again, and returns the longest time without a put in ms."""
+        """Signals the leader under write load, restarts it, and returns the longest time without a put in ms."""
         leader, stops, acknowledged = self.leader(), threading.Event(), []
 
         def write(number):
@@ -142,14 +145,18 @@ class Cluster:
         time.sleep(1)
         begun = time.monotonic()
         self.processes[leader].send_signal(how)
-        time.sleep(3)
+        time.sleep(5 if how == signal.SIGSTOP else 3)
         stops.set()
+        ended = time.monotonic()
         for writer in writers:
             writer.join()
+        if how == signal.SIGSTOP:
+            self.processes[leader].kill()
         self.processes[leader].wait()
         self.processes[leader] = self.start(leader)
         self.leader()
-        times = sorted(at for at in acknowledged if at > begun - 0.1)
+        # With the end of the window, so that an outage that outlasts it is not overlooked.
+        times = sorted(at for at in [*acknowledged, ended] if at > begun - 0.1)
         return 1000 * max(after - before for before, after in zip(times, times[1:]))
 
     def kill(self):
@@ -203,6 +210,7 @@ def measure(clusters, loadgen, given):
         order = clusters if number % 2 else clusters[::-1]
         for cluster in order:
             note(cluster, "put", cluster.load(loadgen, "put", cluster.clients, *many))
+            note(cluster, "put", {"rss": max(status_mib(process.pid)["rss_mib"] for process in cluster.processes)})
         for cluster in order:
             leader = [cluster.clients[cluster.leader()]]
             note(cluster, "put-1", cluster.load(loadgen, "put", leader, "--clients", "1", *window))
@@ -217,6 +225,7 @@ def measure(clusters, loadgen, given):
         for cluster in clusters if number % 2 else clusters[::-1]:
             note(cluster, "kill", {"ms": cluster.without(signal.SIGKILL)})
             note(cluster, "stop", {"ms": cluster.without(signal.SIGTERM)})
+            note(cluster, "freeze", {"ms": cluster.without(signal.SIGSTOP)})
     return measured
 
 
@@ -237,6 +246,7 @@ def text(measured, given):
     return (
         f"# Three members: etcd and cored, {time.strftime('%Y-%m-%d')}\n\n"
         f"- {os.cpu_count()} CPUs for the members of both and the load, Linux {os.uname().release}\n"
+        f"- cored: commit {commit()}\n"
         f"- `perf/cluster.py --rounds {given.rounds} --seconds {given.seconds} --kills {given.kills}`\n"
         "- keys of 8 bytes, values of 256 bytes; CPU is that of all three members, an operation\n\n"
         "Medians over the rounds; a ratio is cored by etcd within each round, then the median.\n\n"
@@ -252,12 +262,14 @@ def text(measured, given):
         + line("put, 1,000 in flight: CPU (µs)", "put", "cpu", 1)
         + line("put, 1,000 in flight: a second", "put", "rate", 0)
         + line("put, 1,000 in flight: p99 (ms)", "put", "p99", 1)
+        + line("put, 1,000 in flight: RSS of the largest member (MiB)", "put", "rss", 0)
         + line("put, 1 client: p50 (ms)", "put-1", "p50", 3)
         + line("put, 1 client: p99 (ms)", "put-1", "p99", 3)
         + line("range, 1,000 in flight: CPU (µs)", "range", "cpu", 1)
         + line("range, 1,000 in flight: a second", "range", "rate", 0)
         + line("kill -9 of the leader: ms without a put", "kill", "ms", 0)
         + line("orderly stop of the leader: ms without a put", "stop", "ms", 0)
+        + line("frozen leader: ms without a put", "freeze", "ms", 0)
         + line("idle: percent of a core, each member", "idle", "percent", 2)
     )
 

@@ -205,18 +205,23 @@ def said_by(*command):
         return ""
 
 
+def commit():
+    git = ["git", "-C", os.path.dirname(os.path.abspath(__file__))]
+    changed = said_by(*git, "status", "--porcelain", "--untracked-files=no")
+    return said_by(*git, "rev-parse", "--short", "HEAD") + (" with changes" if changed else "")
+
+
 def facts(options):
     with open("/proc/cpuinfo") as file:
         model = re.search(r"model name\s*: (.*)", file.read())
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     disk = said_by("findmnt", "-n", "-o", "FSTYPE,SOURCE,OPTIONS", "-T", options.dir)
     version = lambda program: (said_by(program, "--version").splitlines() or ["?"])
-    changed = " with changes" if said_by("git", "status", "--porcelain", "--untracked-files=no") else ""
     yield f"- {os.cpu_count()} × {model[1] if model else platform.machine()}, {memory_gib:.0f} GiB, Linux {platform.release()}"
     yield f"- data on {' '.join(disk.split()) or '?'}"
     if options.etcd:
         yield f"- etcd: {version(options.etcd)[0]}"
-    yield f"- cored: {'; '.join(version(options.cored)[:2])}, commit {said_by('git', 'rev-parse', '--short', 'HEAD')}{changed}"
+    yield f"- cored: {'; '.join(version(options.cored)[:2])}, commit {commit()}"
     yield f"- rows of {options.seconds} s, {options.rounds} rounds; `{options.command}`"
 
 
