@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 
+use cored_store::mvcc::base::{Base, BlockRef, Mapped};
+use cored_store::mvcc::build::{Memory, image};
+use cored_store::mvcc::{Store, VersionRef};
+use cored_store::types::{KeyRange, LeaseId, Revision};
 use criterion::{BatchSize, Criterion};
-
-use cored::keys::{KeyRange, LeaseId, Revision};
-use cored::mvcc::base::{Base, BlockRef, Mapped};
-use cored::mvcc::build::{Memory, image};
-use cored::mvcc::{Store, VersionRef};
 
 const KEYS: u64 = 1_000_000;
 

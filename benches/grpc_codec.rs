@@ -12,8 +12,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use cored::front::budget::Budget;
-use cored::front::grpc::{Chunk, Messages};
+use cored_frontend::budget::Budget;
+use cored_frontend::grpc::{Chunk, Messages};
 use cored_proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use futures_lite::future::block_on;

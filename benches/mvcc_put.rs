@@ -1,9 +1,8 @@
 //! Benchmarks puts of new and existing keys into a store of a million keys.
 
+use cored_store::mvcc::Store;
+use cored_store::types::{LeaseId, Revision};
 use criterion::{BatchSize, Criterion};
-
-use cored::keys::{LeaseId, Revision};
-use cored::mvcc::Store;
 
 const KEYS: u64 = 1_000_000;
 /// Puts per sample. Few, so that the size of the store hardly changes.

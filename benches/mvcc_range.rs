@@ -2,10 +2,9 @@
 
 use std::hint::black_box;
 
+use cored_store::mvcc::Store;
+use cored_store::types::{KeyRange, LeaseId, Revision};
 use criterion::Criterion;
-
-use cored::keys::{KeyRange, LeaseId, Revision};
-use cored::mvcc::Store;
 
 const KEYS: u64 = 1_000_000;
 

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cored::config::{self, Level, LogConfig, Note, Stop};
-use cored::metrics;
 use cored::node::logging::{self, say};
-use cored::node::{self, dev, limits};
-use cored::storage::{dump, verify};
+use cored::node::{self, dev};
+use cored_config::{Level, LogConfig, Note, Stop};
+use cored_disk::{dump, verify};
 
 /// The server allocates and frees many buffers of a few KiB. glibc's allocator searches and
 /// coalesces free lists for each, which took a seventh of a JSON request's CPU time.
@@ -47,7 +46,7 @@ fn run() -> ExitCode {
         return dev(rest);
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
-    match config::read(arguments, environment, limits::cpus().len()) {
+    match cored_config::read(arguments, environment, cored_os::cpus().len()) {
         Ok((config, notes)) => {
             node::prepare();
             start_housekeeping();
@@ -102,7 +101,7 @@ fn start_housekeeping() {
             std::thread::sleep(Duration::from_secs(1));
             // SAFETY: any thread may call it at any time.
             unsafe { mi_collect(false) };
-            metrics::count_descriptors();
+            cored_metrics::count_descriptors();
         }
     };
     // If the thread fails to start, memory is merely returned later.
@@ -165,7 +164,7 @@ fn verify(arguments: &[OsString]) -> ExitCode {
         }
         Err(failure) => {
             say(&format!("cored: {failure}\n"));
-            ExitCode::from(&failure)
+            ExitCode::from(failure.code())
         }
     }
 }
@@ -183,7 +182,7 @@ fn dump(arguments: &[OsString]) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             say(&format!("cored: {failure}\n"));
-            ExitCode::from(&failure)
+            ExitCode::from(failure.code())
         }
     }
 }

@@ -9,23 +9,22 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use cored_config::Config;
+use cored_disk::backup::{Backup, etcd, own};
+use cored_disk::files;
+use cored_disk::restore::{Beginning, Blocks, restore};
+use cored_net::client::{Client, Settings, snapshot};
+use cored_store::auth::Store;
+use cored_store::lease::Logged;
+use cored_store::mvcc::base::{BlockRef, Image};
+use cored_store::mvcc::build::{Builder, Sink as _};
+use cored_store::redo::{Control, FOLLOWS};
+use cored_store::types::Revision;
 use memmap2::Mmap;
 use tokio::runtime::{self, LocalOptions, LocalRuntime};
 
 use super::Error;
 use super::leases::is_readable;
-use crate::auth::Store;
-use crate::backup::{Backup, etcd, own};
-use crate::checkpoint;
-use crate::client::{Client, Settings, snapshot};
-use crate::config::Config;
-use crate::keys::Revision;
-use crate::lease::Logged;
-use crate::mvcc::base::{BlockRef, Image};
-use crate::mvcc::build::{Builder, Sink as _};
-use crate::redo::{Control, FOLLOWS};
-use crate::storage::files;
-use crate::storage::restore::{Beginning, Blocks, restore};
 
 /// Seeds `config.data_dir`, which must not contain member data. Blocks the thread.
 pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
@@ -35,7 +34,7 @@ pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
         tracing::info!("copying the source; this member starts serving when the copy is complete");
         let (mapped, bytes) = snapshot(&runtime, &client, &config.data_dir)?;
         let is_readable = |Revision(revision)| runtime.block_on(is_readable(&client, revision));
-        let result = match checkpoint::Snapshot::is_one(mapped.bytes()) {
+        let result = match cored_engine::checkpoint_format::Snapshot::is_one(mapped.bytes()) {
             true => of_cored(config, &own::Snapshot::open(Arc::new(mapped), bytes)?, is_readable),
             false => of_etcd(config, &etcd::Snapshot::open(&mapped.bytes()[..bytes])?, is_readable),
         };
@@ -54,7 +53,7 @@ pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
 /// Copies only users and roles. Blocks the thread.
 pub(super) fn users(settings: Settings, directory: &Path) -> Result<Arc<Store>, Error> {
     let (mapped, bytes) = snapshot(&runtime()?, &Client::new(settings), directory)?;
-    let backup = match checkpoint::Snapshot::is_one(mapped.bytes()) {
+    let backup = match cored_engine::checkpoint_format::Snapshot::is_one(mapped.bytes()) {
         true => own::Snapshot::open(Arc::new(mapped), bytes)?.backup,
         false => etcd::Snapshot::open(&mapped.bytes()[..bytes])?.backup,
     };

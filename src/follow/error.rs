@@ -2,11 +2,10 @@
 
 use std::io;
 
-use crate::backup::{etcd, own};
-use crate::client::{self, revisions};
-use crate::mvcc::base::Corrupt;
-use crate::node::Failure;
-use crate::request;
+use cored_disk::backup::{etcd, own};
+use cored_engine::request;
+use cored_net::client::{self, revisions};
+use cored_store::mvcc::base::Corrupt;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -26,7 +25,7 @@ pub enum Error {
     OwnSnapshot(#[from] own::Error),
     /// The data directory could not be created.
     #[error(transparent)]
-    Node(#[from] Box<Failure>),
+    Disk(#[from] cored_disk::Error),
     /// The source has compacted revisions that were not replicated yet.
     #[error(
         "the source has compacted revisions that are missing here. Stop all members of this cluster, remove their data \
@@ -39,12 +38,6 @@ pub enum Error {
     /// Anything else.
     #[error("{0}")]
     Refused(String),
-}
-
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Error {
-        Error::Node(Box::new(failure))
-    }
 }
 
 impl From<Corrupt> for Error {

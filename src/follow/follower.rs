@@ -7,8 +7,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cored_engine::order::Epoch;
+use cored_engine::request::{self, Import, Request};
+use cored_net::client::Client;
+use cored_net::client::revisions::{self, Changes, Known, Revisions, Step};
 use cored_proto::mvccpb::event::EventType;
 use cored_proto::mvccpb::{Event, KeyValue};
+use cored_store::auth::Store;
+use cored_store::limits::Limits;
+use cored_store::redo::{Change, Chunks, Write};
+use cored_store::txn::Refusal;
+use cored_store::types::{LeaseId, Revision};
 use futures_lite::future::{or, poll_once};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
@@ -16,14 +25,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::users::Copying;
 use super::{Ask, Command, Error, Own};
-use crate::auth::Store;
-use crate::client::Client;
-use crate::client::revisions::{self, Changes, Known, Revisions, Step};
-use crate::keys::{LeaseId, Revision};
-use crate::order::Epoch;
-use crate::redo::{Change, Chunks, Write};
-use crate::request::{self, Import, Request};
-use crate::txn::Refusal;
 
 /// Limits on one import batch. The byte limit is soft.
 const IMPORT_BYTES: usize = 1 << 20;
@@ -261,7 +262,7 @@ impl Follower {
                 Step::Opened { newest } => self.newest = self.newest.max(Revision(newest)),
                 Step::Changes(Changes { events, .. }) => {
                     self.heard = Some(Instant::now());
-                    let writes = events.into_iter().filter_map(change).collect::<Chunks>();
+                    let writes = Chunks::of(events.into_iter().filter_map(change), &Limits::SERVER);
                     bytes += writes.len_bytes();
                     revisions.push(writes);
                 }

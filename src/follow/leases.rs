@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use cored_engine::request::{self, Reply, Request};
+use cored_net::client::{self, Client, revisions};
 use cored_proto::etcdserverpb as pb;
+use cored_store::redo::Chunks;
+use cored_store::txn::Refusal;
+use cored_store::types::LeaseId;
 
 use super::Error;
 use super::follower::Follower;
-use crate::client::{self, Client, revisions};
-use crate::keys::LeaseId;
-use crate::redo::Chunks;
-use crate::request::{self, Reply, Request};
-use crate::txn::Refusal;
 
 impl Follower {
     /// Mirrors the source's lease grants, revocations and compaction.

@@ -9,10 +9,10 @@
 //! take over  fence the source ─▶ import its last revision ─▶ compare hashes ─▶ serve
 //! ```
 //!
-//! All of this runs on one dedicated thread, using [`crate::client`]. The thread has no access to
+//! All of this runs on one dedicated thread, using [`cored_net::client`]. The thread has no access to
 //! the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
 //! revision gets the expected number. Standby mode is stored as an internal alarm
-//! ([`FOLLOWS`](crate::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
+//! ([`FOLLOWS`](cored_store::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
 //! control the thread through [`Source::command`].
 
 mod copy;
@@ -30,6 +30,8 @@ use std::sync::Arc;
 use std::thread;
 
 use bytes::Bytes;
+use cored_api::backup::Later;
+use cored_api::upstream::{Command, Upstream};
 use cored_proto::Method;
 use serde_json::Value;
 use tokio::runtime::{Builder, LocalOptions};
@@ -38,31 +40,20 @@ use tokio::sync::{mpsc, oneshot};
 pub use copy::copy;
 pub use error::Error;
 
-use crate::api::Caller;
-use crate::api::request_queue::RequestQueue;
-use crate::api::status::Status;
-use crate::auth::{Permit, Store};
-use crate::client::{Client, Settings};
-use crate::order::Epoch;
-use crate::request::{self, Answer, Request};
-use crate::runtime as executor;
+use cored_api::Caller;
+use cored_api::request_queue::RequestQueue;
+use cored_api::status::Status;
+use cored_engine::order::Epoch;
+use cored_engine::request::{self, Answer, Request};
+use cored_net::client::{Client, Settings};
+use cored_net::runtime as executor;
+use cored_store::auth::{Permit, Store};
+
 use follower::Follower;
 use pass::{Body, MESSAGES_MAX, Passed};
 
 /// Capacity of the operator command queue.
 const COMMANDS_MAX: usize = 8;
-
-/// An operator command. The response is JSON.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Command {
-    /// Report replication progress and anything that would block a takeover.
-    Status,
-    /// Run all takeover checks without changing anything.
-    Check,
-    TakeOver,
-    /// Take over with the data replicated so far, because the source is lost.
-    WithoutSource,
-}
 
 /// The cores' handle to the standby thread.
 #[derive(Debug)]
@@ -71,26 +62,22 @@ pub struct Source {
     commands: mpsc::Sender<(Command, oneshot::Sender<Value>)>,
 }
 
-impl Source {
-    /// Proxies a unary client call to the source. If `is_read`, the call has no side effects and
-    /// may be retried. Fails with the source's status or a retryable one.
-    pub async fn ask(
+impl Upstream for Source {
+    fn call(
         &self,
         method: &'static Method,
         caller: &Caller,
         request: Bytes,
         is_read: bool,
-    ) -> Result<Bytes, Status> {
-        let (answer, answered) = oneshot::channel();
-        // If the thread has exited, the reply channel is dropped.
+    ) -> Later<'static, Result<Bytes, Status>> {
+        let (answer, response) = oneshot::channel();
+        // Sending fails only if the thread has exited.
         let _ =
             self.calls.send(Passed::new(method, caller, Body::Only { request, is_read, answer }));
-        answered.await.unwrap_or(Err(Status::STOPPED))
+        Box::pin(async { response.await.unwrap_or(Err(Status::STOPPED)) })
     }
 
-    /// Proxies a streaming client call to the source. Returns a sender for requests and a receiver
-    /// for responses; an error, if any, is the last item. Dropping the receiver cancels the call.
-    pub fn stream(
+    fn stream(
         &self,
         method: &'static Method,
         caller: &Caller,
@@ -102,11 +89,12 @@ impl Source {
         (input, output)
     }
 
-    /// Executes an operator command. Returns `None` if the queue is full.
-    pub async fn command(&self, command: Command) -> Option<Value> {
-        let (answer, answered) = oneshot::channel();
-        self.commands.try_send((command, answer)).ok()?;
-        answered.await.ok()
+    fn command(&self, command: Command) -> Later<'_, Option<Value>> {
+        Box::pin(async move {
+            let (sender, response) = oneshot::channel();
+            self.commands.try_send((command, sender)).ok()?;
+            response.await.ok()
+        })
     }
 }
 

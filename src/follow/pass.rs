@@ -11,16 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cored_api::Caller;
+use cored_api::status::{Code, Status};
+use cored_net::client::{Call as _, Client, Error, Settings, Stream, UNAVAILABLE};
 use cored_proto::{Method, etcdserverpb as pb};
+use cored_store::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::future::or;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
-
-use crate::api::Caller;
-use crate::api::status::{Code, Status};
-use crate::client::{Call as _, Client, Error, Settings, Stream, UNAVAILABLE};
-use crate::sizes::MESSAGE_BYTES_MAX;
 
 /// Messages buffered per direction of a streaming call.
 pub(super) const MESSAGES_MAX: usize = 16;

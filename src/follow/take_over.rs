@@ -16,7 +16,10 @@
 
 use std::time::Duration;
 
+use cored_engine::request::{Reply, Request};
+use cored_net::client::revisions::{self, Revisions};
 use cored_proto::etcdserverpb as pb;
+use cored_store::types::Revision;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 use serde_json::{Value, json};
@@ -24,9 +27,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::follower::Follower;
 use super::{Command, Error};
-use crate::client::revisions::{self, Revisions};
-use crate::keys::Revision;
-use crate::request::{Reply, Request};
 
 /// Maximum time that the source stays fenced. After that the alarm is cleared and the source
 /// accepts writes again.

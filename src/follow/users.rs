@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 
+use cored_api::status::Status;
+use cored_engine::request::Import;
+use cored_net::client::{self, Settings};
 use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Store;
 use tokio::sync::oneshot;
 
 use super::follower::Follower;
 use super::{Error, copy};
-use crate::api::status::Status;
-use crate::auth::Store;
-use crate::client::{self, Settings};
-use crate::request::Import;
 
 /// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: u32 = 12;

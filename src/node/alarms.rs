@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use cored_api::alarm::{self, AlarmAction};
+use cored_api::request_queue::RequestQueue;
+use cored_engine::request::Error;
+use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
 
-use crate::api::alarm::{self, AlarmAction};
-use crate::api::request_queue::RequestQueue;
-use crate::request::Error;
-use crate::runtime;
 use crate::storage::background::{Background, Job};
 
 const AGAIN: Duration = Duration::from_millis(200);

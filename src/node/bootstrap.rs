@@ -2,34 +2,20 @@
 //! validated as in etcd, or with `--initial-cluster-state existing` from the running members. Later
 //! startups read it from the data directory.
 
-use std::collections::BTreeSet;
-use std::net::{SocketAddr, ToSocketAddrs as _};
-
+use cored_config::Config;
+use cored_disk::initial_cluster;
+use cored_peer::Found;
 use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::Members;
+use cored_store::redo::Configuration;
 
 use super::discovery;
-use crate::cluster::Members;
-use crate::config::{Config, Url};
-use crate::peer::{self, Found};
-use crate::redo::Configuration;
 
 /// A bootstrap error. Those that also exist in etcd use etcd's wording.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("couldn't find local name {0:?} in the initial cluster configuration")]
-    NotInCluster(String),
-    /// `--initial-cluster` lists a URL for this member that the member does not advertise.
-    #[error(
-        "--initial-cluster has {listed} but missing from --initial-advertise-peer-urls={advertised}"
-    )]
-    NotAdvertised { listed: String, advertised: String },
-    /// This member advertises a URL that `--initial-cluster` does not list.
-    #[error(
-        "--initial-advertise-peer-urls has {advertised} but missing from --initial-cluster={listed}"
-    )]
-    NotListed { advertised: String, listed: String },
-    #[error("initial cluster {0} has duplicate url")]
-    DuplicateUrl(String),
+    #[error(transparent)]
+    Flags(#[from] initial_cluster::Error),
     /// `--initial-cluster` lists no other member to query about the existing cluster.
     #[error("--initial-cluster-state existing: --initial-cluster has no other member")]
     NoOthers,
@@ -63,8 +49,9 @@ pub enum Error {
 /// cluster's lane count.
 pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     let config = &*discovery::find(config)?;
-    let members = members(config)?;
-    let answers = members.others().map(|member| peer::ask(&member.peer_ur_ls, &config.peer_tls));
+    let members = initial_cluster::members(config)?;
+    let answers =
+        members.others().map(|member| cored_peer::ask(&member.peer_ur_ls, &config.peer_tls));
     let (mut found, mut errors) = (Vec::new(), Vec::new());
     for answer in answers {
         match answer {
@@ -105,125 +92,4 @@ fn refuse_known(list: &Configuration, own_id: u64) -> Result<(), Error> {
     let has_urls = |member: &pb::Member| member.id == own_id && !member.client_ur_ls.is_empty();
     let took_part = list.marks.contains_key(&own_id) || list.members.iter().any(has_urls);
     if took_part { Err(Error::TookPart(own_id)) } else { Ok(()) }
-}
-
-/// Validates the flags and returns the membership they describe.
-pub(crate) fn members(config: &Config) -> Result<Members, Error> {
-    let Config { name, initial_cluster: cluster, advertise_peer_urls: advertised, .. } = config;
-    let not_in_cluster = || Error::NotInCluster(name.clone());
-    let own = cluster.iter().find(|(member, _)| member == name);
-    let (_, listed) = own.ok_or_else(not_in_cluster)?;
-    if let Some(url) = first_missing(listed, advertised) {
-        let advertised = text(advertised);
-        return Err(Error::NotAdvertised { listed: format!("{name}={url}"), advertised });
-    }
-    if let Some(url) = first_missing(advertised, listed) {
-        let listed = format_cluster(std::slice::from_ref(&(name.clone(), listed.clone())));
-        return Err(Error::NotListed { advertised: url.to_string(), listed });
-    }
-    let mut urls = BTreeSet::new();
-    if !cluster.iter().flat_map(|(_, urls)| urls).all(|url| urls.insert(url)) {
-        return Err(Error::DuplicateUrl(format_cluster(cluster)));
-    }
-    let strings = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
-    let cluster: Vec<_> =
-        cluster.iter().map(|(name, urls)| (name.clone(), strings(urls))).collect();
-    Members::first(&cluster, &config.cluster_token, name).ok_or_else(not_in_cluster)
-}
-
-/// Returns the first of `urls` that is not in `others`. Host names that resolve to the same address
-/// are equal.
-fn first_missing<'a>(urls: &'a [Url], others: &[Url]) -> Option<&'a Url> {
-    let has = |url: &&Url| {
-        others.contains(url)
-            || address(url).is_some_and(|at| {
-                others.iter().any(|other| other.scheme == url.scheme && address(other) == Some(at))
-            })
-    };
-    urls.iter().find(|url| !has(url))
-}
-
-fn address(url: &Url) -> Option<SocketAddr> {
-    url.address().or_else(|| (url.host.as_str(), url.port).to_socket_addrs().ok()?.next())
-}
-
-fn text(urls: &[Url]) -> String {
-    urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",")
-}
-
-/// Formats a cluster like `--initial-cluster`.
-fn format_cluster(cluster: &[(String, Vec<Url>)]) -> String {
-    let pair = |(name, urls): &(String, Vec<Url>)| {
-        urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
-    };
-    cluster.iter().flat_map(pair).collect::<Vec<_>>().join(",")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn of(arguments: &[&str]) -> Result<Members, String> {
-        let arguments = arguments.iter().map(|text| (*text).to_owned());
-        let config = crate::config::read(arguments, [], 2).expect("valid flags").0;
-        members(&config).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn flags_yield_the_same_ids_as_etcd() {
-        let urls = "--initial-advertise-peer-urls=http://127.0.0.1:17381";
-        let cluster = "--initial-cluster=m1=http://127.0.0.1:17381,m2=http://127.0.0.1:17382,\
-                       m3=http://127.0.0.1:17383";
-        let flags = ["--name=m1", urls, cluster, "--initial-cluster-token=tok"];
-        let members = of(&flags).expect("a cluster");
-        assert_eq!(members.cluster_id, 18_149_839_683_817_685_449);
-        assert_eq!(members.own_id, 5_294_786_796_828_016_999);
-        let listed =
-            members.configuration.members.iter().map(|member| (member.id, member.name.as_str()));
-        let expected = [
-            (5_188_251_129_948_431_135, "m2"),
-            (5_294_786_796_828_016_999, "m1"),
-            (8_278_894_374_723_263_100, "m3"),
-        ];
-        assert_eq!(listed.collect::<Vec<_>>(), expected);
-        // Without `--initial-cluster`, the cluster is just this member at its advertised URLs.
-        let alone = of(&flags[..2]).expect("a cluster");
-        let alone = alone.configuration.members;
-        assert_eq!((alone.len(), alone[0].name.as_str()), (1, "m1"));
-    }
-
-    #[test]
-    fn inconsistent_flags_are_rejected_with_etcds_messages() {
-        let urls = "--initial-advertise-peer-urls=http://127.0.0.1:1";
-        let refused = |more: &[&str]| {
-            let flags = [&["--name=a", urls][..], more].concat();
-            of(&flags).expect_err("no cluster")
-        };
-        assert_eq!(
-            refused(&["--initial-cluster=b=http://127.0.0.1:1"]),
-            "couldn't find local name \"a\" in the initial cluster configuration"
-        );
-        assert_eq!(
-            refused(&["--initial-cluster=a=http://127.0.0.1:2"]),
-            "--initial-cluster has a=http://127.0.0.1:2 but missing from \
-             --initial-advertise-peer-urls=http://127.0.0.1:1"
-        );
-        assert_eq!(
-            refused(&["--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:1"]),
-            "initial cluster a=http://127.0.0.1:1,b=http://127.0.0.1:1 has duplicate url"
-        );
-        let more = [
-            "--name=a",
-            "--initial-cluster=a=http://127.0.0.1:1",
-            "--initial-advertise-peer-urls=http://127.0.0.1:1,http://127.0.0.1:3",
-        ];
-        assert_eq!(
-            of(&more).expect_err("one too many"),
-            "--initial-advertise-peer-urls has http://127.0.0.1:3 but missing from \
-             --initial-cluster=a=http://127.0.0.1:1"
-        );
-        // An alias of the same host.
-        let local = "--initial-cluster=a=http://localhost:1";
-        assert!(of(&["--name=a", urls, local]).is_ok());
-    }
 }

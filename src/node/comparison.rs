@@ -17,15 +17,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cored_api::alarm::{self, AlarmAction};
+use cored_api::request_queue::RequestQueue;
+use cored_engine::request::{Answer, Error, Reply, Request, StatusReply};
+use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
+use cored_store::auth::Permit;
 
 use super::executor::Shared;
 use super::failure::Failure;
-use crate::api::alarm::{self, AlarmAction};
-use crate::api::request_queue::RequestQueue;
-use crate::auth::Permit;
-use crate::request::{Answer, Error, Reply, Request, StatusReply};
-use crate::runtime;
 
 /// Per-peer timeout of the initial check, as in etcd. It is short because clients are waiting.
 const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(7);

@@ -12,13 +12,23 @@ use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use cored_api::request_queue::{Inbox, RequestQueue};
+use cored_api::tokens::Issuer;
+use cored_disk::disk_reserve::LogReserve;
+use cored_engine::lane::{Retained, Stored};
+use cored_engine::request::{Error, Reply, Request, RequestId};
+use cored_engine::{CoreMessage, Effects, Engine, Input, PeerMessage};
+use cored_net::runtime::{self, EventFd, Timer};
+use cored_os::Clock;
+use cored_peer::Links;
 use cored_proto::etcdserverpb as pb;
+use cored_store::types::LaneId;
+use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::{Disk, Log, Sequence, Stats};
 use pb::AlarmType;
 use pb::response_op::Response;
 
 use super::alarms;
-use super::clock::Clock;
 use super::counting::Counting;
 use super::disk_watch::DiskWatch;
 use super::executor::Event;
@@ -28,18 +38,7 @@ use super::mesh::Mesh;
 use super::notes;
 use super::shutdown::Shutdown;
 use super::watchdog::{BEAT_MS, Pulse};
-use crate::api::request_queue::{Inbox, RequestQueue};
-use crate::api::tokens::Issuer;
-use crate::engine::{CoreMessage, Effects, Engine, Input, PeerMessage};
-use crate::keys::LaneId;
-use crate::lane::{Retained, Stored};
-use crate::metrics;
-use crate::peer::Links;
-use crate::request::{Error, Reply, Request, RequestId};
-use crate::runtime::{self, EventFd, Timer};
 use crate::storage::background::Background;
-use crate::storage::disk_reserve::LogReserve;
-use crate::watch::{StreamId, WatchInput};
 
 /// A turn stops taking requests after this long. Including the work at its end, it then lasts about
 /// a millisecond. Messages from other cores are always drained completely (R11).
@@ -89,7 +88,7 @@ pub(super) struct Parts<D> {
     /// The heartbeats of all cores, for the watchdog.
     pub pulses: Arc<[Pulse]>,
     pub core: usize,
-    pub metrics: Arc<metrics::Core>,
+    pub metrics: Arc<cored_metrics::Core>,
     /// Whether this core accepts client connections before the engine serves.
     pub accepts_early: bool,
     /// Called once, when the engine starts serving.
@@ -519,7 +518,7 @@ impl<D: Disk> Drive<D> {
 
 /// Updates the metrics that can only be derived from replies: transaction operations, and
 /// successful lease grants and renewals.
-fn count_done(metrics: &metrics::Core, reply: &Reply) {
+fn count_done(metrics: &cored_metrics::Core, reply: &Reply) {
     match reply {
         Reply::Txn(txn) => {
             let operations = count_operations(metrics, txn);
@@ -533,7 +532,7 @@ fn count_done(metrics: &metrics::Core, reply: &Reply) {
     }
 }
 
-fn count_operations(metrics: &metrics::Core, txn: &pb::TxnResponse) -> usize {
+fn count_operations(metrics: &cored_metrics::Core, txn: &pb::TxnResponse) -> usize {
     let count = |op: &pb::ResponseOp| {
         match &op.response {
             Some(Response::ResponseRange(_)) => metrics.ranges.add(1),
@@ -609,7 +608,7 @@ struct WriteTimes {
 
 impl WriteTimes {
     /// Detects started and completed writes from the log's counters, and records their latency.
-    fn note(&mut self, stats: &Stats, metrics: &metrics::Core) {
+    fn note(&mut self, stats: &Stats, metrics: &cored_metrics::Core) {
         let (started, finished) = (stats.groups_started, stats.groups_finished);
         if (started, finished) == (self.groups_started, self.groups_finished) {
             return;

@@ -3,9 +3,8 @@
 use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::engine::{CoreStats, Engine};
-use crate::keys::Revision;
-use crate::metrics;
+use cored_engine::{CoreStats, Engine};
+use cored_store::types::Revision;
 
 /// etcd's threshold for a slow apply. Here it applies to a turn, which evaluates many clients'
 /// requests.
@@ -30,7 +29,7 @@ impl Counting {
         &mut self,
         engine: &Engine,
         (began, took): (Instant, Duration),
-        metrics: &metrics::Core,
+        metrics: &cored_metrics::Core,
     ) {
         if took > SLOW_APPLY {
             metrics.slow_applies.add(1);
@@ -48,7 +47,7 @@ impl Counting {
     }
 
     /// Copies the counters and sizes of the engine. Called several times a second.
-    pub(super) fn tick(&mut self, engine: &Engine, metrics: &metrics::Core, now_ms: u64) {
+    pub(super) fn tick(&mut self, engine: &Engine, metrics: &cored_metrics::Core, now_ms: u64) {
         let stats = engine.stats();
         note_stats(metrics, &stats);
         *metrics.alarms.lock().unwrap_or_else(PoisonError::into_inner) = engine.alarms();
@@ -66,7 +65,7 @@ impl Counting {
     }
 }
 
-fn note_stats(metrics: &metrics::Core, stats: &CoreStats) {
+fn note_stats(metrics: &cored_metrics::Core, stats: &CoreStats) {
     metrics.allocated_bytes.set(stats.allocated_bytes as u64);
     metrics.db_bytes.set(stats.bytes as u64);
     metrics.db_in_use_bytes.set(stats.bytes_in_use as u64);

@@ -12,8 +12,9 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::Duration;
 
+use cored_config::VERSION;
+
 use super::{port, signals};
-use crate::config::VERSION;
 
 pub const USAGE: &str = "\
 Usage:

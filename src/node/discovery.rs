@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
-use crate::client::{Login, Settings, discovery};
-use crate::cluster::Members;
-use crate::config::discovery::{Discovery, Service};
-use crate::config::{Config, Url};
-use crate::dns;
-use crate::sizes::MESSAGE_BYTES_MAX;
-use crate::tls;
+use cored_config::discovery::{Discovery, Service};
+use cored_config::{Config, Url};
+use cored_net::client::{Login, Settings, discovery};
+use cored_net::dns;
+use cored_net::tls;
+use cored_store::cluster::Members;
+use cored_store::sizes::MESSAGE_BYTES_MAX;
 
 /// A discovery error. Those that also exist in etcd use etcd's wording.
 #[derive(Debug, thiserror::Error)]

@@ -7,12 +7,36 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::Duration;
 
+use cored_api::passwords::Passwords;
+use cored_api::request_queue::{self, RequestQueue};
+use cored_api::tokens::Issuer;
+use cored_api::upstream::Upstream;
+use cored_api::{Api, Settings};
+use cored_config::Config;
+use cored_disk::checkpoints::latest::Newest;
+use cored_disk::data_dir::Identity;
+use cored_disk::disk_reserve::{DiskReserve, LogReserve};
+use cored_disk::logs;
+use cored_engine::lane::Retained;
+use cored_engine::order::Order;
+use cored_engine::replay::{LanePast, Start};
+use cored_engine::request::{Error, Request};
+use cored_engine::{CoreMessage, Engine, Setup};
+use cored_frontend::{FrontEvent, Incoming, Limits};
+use cored_metrics::{Facts, Process};
+use cored_net::runtime;
+use cored_os::Clock;
+use cored_peer::{Links, LinksSetup};
 use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Permit;
+use cored_store::cluster::Members;
+use cored_store::mvcc::base::Base;
+use cored_store::types::{CoreId, LaneId};
+use cored_store::watch::HubConfig;
 use cored_wal::Log;
 use cored_wal::disk::direct::DirectDisk;
 
 use super::alarms;
-use super::clock::Clock;
 use super::comparison;
 use super::core::{self, Parts};
 use super::disk_watch::DiskWatch;
@@ -24,31 +48,9 @@ use super::notes;
 use super::profile;
 use super::shutdown::Shutdown;
 use super::watchdog::Pulse;
-use crate::api::passwords::Passwords;
-use crate::api::request_queue::{self, RequestQueue};
-use crate::api::tokens::Issuer;
-use crate::api::{Api, Settings};
-use crate::auth::Permit;
-use crate::cluster::Members;
-use crate::config::{self, Config};
-use crate::engine::{CoreMessage, Engine, Setup};
 use crate::follow;
-use crate::front::{self, FrontEvent, Incoming, Limits};
-use crate::keys::{CoreId, LaneId};
-use crate::lane::Retained;
-use crate::metrics::{self, Facts, Process};
-use crate::mvcc::base::Base;
-use crate::order::Order;
-use crate::peer::{Links, LinksSetup};
-use crate::replay::{LanePast, Start};
-use crate::request::{Error, Request};
-use crate::runtime;
 use crate::storage::background::{Background, Replaced};
-use crate::storage::backups::{Backups, Newest};
-use crate::storage::data_dir::Identity;
-use crate::storage::disk_reserve::{DiskReserve, LogReserve};
-use crate::storage::logs;
-use crate::watch::HubConfig;
+use crate::storage::backups::Backups;
 
 /// A checkpoint is due once the versions written since the last one occupy this fraction (1/n) of
 /// the process's memory. Until it completes, in-memory versions may grow to three times that (see
@@ -109,7 +111,7 @@ pub(super) struct Shared {
     pub newest: Newest,
     pub shutdown: Arc<Shutdown>,
     pub pulses: Arc<[Pulse]>,
-    pub metrics: Arc<[Arc<metrics::Core>]>,
+    pub metrics: Arc<[Arc<cored_metrics::Core>]>,
     pub identity: Identity,
     pub members: Arc<Members>,
     pub limits: Limits,
@@ -117,7 +119,7 @@ pub(super) struct Shared {
     pub issuer: Arc<Issuer>,
     pub passwords: Arc<Passwords>,
     /// The source cluster, if this is a standby.
-    pub source: Option<Arc<follow::Source>>,
+    pub source: Option<Arc<dyn Upstream>>,
     pub config: Config,
 }
 
@@ -158,9 +160,9 @@ pub(super) fn start(
     let main = move || {
         let live = live(&shared, setup, events.clone());
         let result = runtime::run(shared.io.sockets, cpu, shared.config.spin, live);
-        let result = result
-            .map_err(failed("run an executor for"))
-            .and_then(|result| result.map_err(|source| Failure::Log { log: core.0, source }));
+        let result = result.map_err(failed("run an executor for")).and_then(|result| {
+            result.map_err(|source| cored_disk::Error::Log { log: core.0, source }.into())
+        });
         // The receiver is only dropped when the process exits.
         let _ = events.send(Event::Ended(core, result));
     };
@@ -190,7 +192,7 @@ async fn live(
     let open = move || {
         // Connections that were accepted earlier wait in `incoming`.
         runtime::spawn(async move {
-            front::serve(front_config, incoming, api).await;
+            cored_frontend::serve(front_config, incoming, api).await;
             shutdown.note_front_closed(usize::from(core.0));
         });
     };
@@ -272,21 +274,23 @@ fn engine(
             waiting_bytes_max: WATCH_WAITING_BYTES_MAX,
             responses_bytes_max: WATCH_RESPONSES_BYTES_MAX,
             history_bytes: WATCH_HISTORY_BYTES,
+            ..HubConfig::default()
         },
         auto_compaction: shared.config.auto_compaction,
+        limits: cored_store::limits::Limits::SERVER,
     })
 }
 
 fn front_config(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
-    metrics: &Arc<metrics::Core>,
+    metrics: &Arc<cored_metrics::Core>,
     linger: &Rc<Linger<CoreMessage>>,
-) -> front::Config {
+) -> cored_frontend::Config {
     let linger = Rc::clone(linger);
-    front::Config {
+    cored_frontend::Config {
         limits: shared.limits.clone(),
-        access: front::Access {
+        access: cored_frontend::Access {
             origins: shared.config.cors.clone(),
             hosts: shared.config.host_whitelist.clone(),
             no_gateway: !shared.config.has_gateway,
@@ -386,7 +390,7 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             io: shared.io.names(),
             process: Process::read(),
         };
-        metrics::page(&shared.metrics, &facts)
+        cored_metrics::page(&shared.metrics, &facts)
     })
 }
 
@@ -399,7 +403,7 @@ fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
         let (sockets, logs) = shared.io.names();
         let (id, leader) = (shared.identity.member, shared.order.leader().id());
         let vars = serde_json::json!({
-            "cmdline": config::without_secrets(arguments),
+            "cmdline": cored_config::without_secrets(arguments),
             "cored": { "turns": turns, "io": { "sockets": sockets, "logs": logs } },
             "file_descriptor_limit": Process::read().max_fds,
             "raft.status": {
@@ -413,7 +417,7 @@ fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
 }
 
 /// Returns a closure that records front-end events in the metrics.
-fn count_events(core: Arc<metrics::Core>) -> Rc<dyn Fn(FrontEvent)> {
+fn count_events(core: Arc<cored_metrics::Core>) -> Rc<dyn Fn(FrontEvent)> {
     Rc::new(move |event| match event {
         FrontEvent::Started { method } => core.durations.calls[method].started.add(1),
         FrontEvent::Handled { method, code } => {

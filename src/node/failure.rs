@@ -8,14 +8,12 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use cored_wal::Error as LogError;
-use cored_wal::disk::is_full;
+use cored_api::jwt;
+use cored_disk::EXIT_CORRUPT;
+use cored_engine::lane::Contradiction;
+use cored_net::tls;
 
 use super::logging;
-use crate::api::jwt;
-use crate::lane::Contradiction;
-use crate::replay::RecoverError;
-use crate::tls;
 
 /// Why a member exited.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +49,8 @@ pub enum Failure {
         source: io::Error,
     },
     #[error(transparent)]
+    Disk(#[from] cored_disk::Error),
+    #[error(transparent)]
     Tls(#[from] tls::Error),
     /// The flags do not describe a valid cluster that contains this member.
     #[error(transparent)]
@@ -58,14 +58,6 @@ pub enum Failure {
     /// The `--follow` source could not be copied.
     #[error("--follow: {0}")]
     Follow(Box<crate::follow::Error>),
-    #[error(
-        "this member was removed from its cluster. To take part again it has to be added as a new member: move {path} \
-         away, and see `etcdctl member add`"
-    )]
-    Removed {
-        /// The data directory.
-        path: PathBuf,
-    },
     /// The `InitialCorruptCheck` feature gate found that this member's data differs from its
     /// peers', as in etcd.
     #[error("{member:x} found data inconsistency with peers.{advice}", advice = REPLACE_ADVICE)]
@@ -93,82 +85,9 @@ pub enum Failure {
     /// Corruption on a cluster member, which can be fixed by replacing the member.
     #[error("{0}.{advice}", advice = REPLACE_ADVICE)]
     Replaceable(Box<Failure>),
-    #[error("{path} is locked by another process{}", holder(.pid))]
-    Locked { path: PathBuf, pid: Option<u32> },
-    /// An I/O error in the data directory.
-    #[error("{path}: {source}{}", remedy(is_full(.source)))]
-    Directory { path: PathBuf, source: io::Error },
-    /// The directory is not this member's data directory.
-    #[error("{path} is not a data directory of cored: {why}")]
-    NotOurs { path: PathBuf, why: String },
-    /// The directory contains etcd data that cannot be converted safely.
-    #[error(
-        "{path} has data of etcd that cored cannot convert: {why}. Nothing was changed. To move the data: start etcd, stop \
-         its clients, run `etcdctl snapshot save etcd.snap` once, and stop all members. Then run on each, with its own \
-         name and URL: {commands}"
-    )]
-    Etcd {
-        path: PathBuf,
-        why: String,
-        /// Shell commands that restore the snapshot in its place.
-        commands: String,
-    },
-    /// The directory was written by release 0.1 or 0.2.
-    #[error(
-        "{path} has data of cored 0.1 or 0.2, which this release cannot open. Nothing was changed. Start the old release \
-         again, and move the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save FILE`, \
-         `coredctl snapshot restore FILE --data-dir NEW` of this release, `cored --data-dir NEW`. Without downtime, from \
-         0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, \
-         `coredctl follow take-over`. See docs/operations/upgrades.md"
-    )]
-    Preview { path: PathBuf },
-    /// The file was written by a newer release.
-    #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
-    NewerFormat { path: PathBuf, found: u32, supported: u32 },
-    /// A log record was written by a newer release.
-    #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
-    NewerRecord {
-        /// Describes the record and its location.
-        what: String,
-    },
-    #[error(
-        "--lanes {asked} differs from the {found} lanes of {path}: the number is fixed when the \
-         data directory is created; omit the flag"
-    )]
-    Lanes { path: PathBuf, asked: u16, found: u16 },
-    #[error("{path} lacks log {log}, which this member has written: is it the right --wal-dir?")]
-    LogMissing {
-        /// The WAL directory.
-        path: PathBuf,
-        /// The ID of the first missing log.
-        log: u16,
-    },
-    /// The data directory is new, but the WAL directory already contains records.
-    #[error(
-        "{path} has the logs of an earlier member with the same IDs, and the data directory is new. The earlier writes \
-         would reappear: remove {path} if nobody needs them, or give another --wal-dir"
-    )]
-    EarlierLogs {
-        /// The WAL directory.
-        path: PathBuf,
-    },
-    /// A log could not be opened, or failed later.
-    #[error("log {log}: {source}{}", remedy(.source.is_full()))]
-    Log { log: u16, source: LogError },
-    /// A checkpoint is corrupt or incomplete.
-    #[error("checkpoint {path}: {why}; the logs no longer hold what it holds")]
-    Checkpoint {
-        /// The manifest's path.
-        path: PathBuf,
-        why: String,
-    },
     /// The `--auth-token` keys are invalid.
     #[error(transparent)]
     Token(#[from] jwt::Error),
-    #[error("the logs contradict each other: {0}")]
-    Recover(RecoverError),
-    #[error("log {log} holds records of lane {lane}, this member has {lanes} lanes")]
-    Lane { log: u16, lane: u16, lanes: u16 },
 }
 
 /// Advice for a member whose data is replicated elsewhere.
@@ -186,25 +105,8 @@ fn contradiction_advice(contradiction: &Contradiction) -> String {
     }
 }
 
-/// Advice for a binary that is older than its data.
-const DOWNGRADE_ADVICE: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
-     downgrade enable`, see docs/operations/upgrades.md";
-
-/// Advice for a full disk.
-fn remedy(is_full: bool) -> &'static str {
-    if !is_full {
-        return "";
-    }
-    ". Make room on its file system, some hundred MiB, and start the member again; do not delete files of the \
-     member, it needs all of them"
-}
-
 fn user(holder: &Option<String>) -> String {
     holder.as_ref().map_or_else(String::new, |holder| format!(": {holder} has the port"))
-}
-
-fn holder(pid: &Option<u32>) -> String {
-    pid.map_or_else(String::new, |pid| format!(" (process {pid})"))
 }
 
 impl Failure {
@@ -216,7 +118,7 @@ impl Failure {
     #[must_use]
     pub(super) fn in_cluster(self, is_member: bool) -> Failure {
         match self.code() {
-            DAMAGED if is_member => Failure::Replaceable(Box::new(self)),
+            EXIT_CORRUPT if is_member => Failure::Replaceable(Box::new(self)),
             _ => self,
         }
     }
@@ -230,36 +132,14 @@ impl Failure {
             Failure::Uring { .. } => 10,
             Failure::Limit { .. } => 11,
             Failure::Listen { .. } => 12,
-            Failure::Locked { .. } => 13,
-            Failure::Directory { .. } => 14,
-            Failure::NotOurs { .. } | Failure::EarlierLogs { .. } | Failure::Etcd { .. } => 15,
-            Failure::NewerFormat { .. } | Failure::NewerRecord { .. } | Failure::Preview { .. } => {
-                16
-            }
-            Failure::Lanes { .. } => 17,
-            Failure::LogMissing { .. } => 18,
-            Failure::Log { source, .. } => match source {
-                LogError::Unsupported { .. } => 10,
-                LogError::Foreign { .. } | LogError::WrongLog { .. } => 15,
-                LogError::NewerFormat { .. } => 16,
-                LogError::Corrupt { .. } | LogError::Missing { .. } => DAMAGED,
-                _ => 20,
-            },
-            Failure::Removed { .. } => 22,
+            Failure::Disk(error) => error.code(),
             Failure::Replaceable(damage) => damage.code(),
-            Failure::Recover(_)
-            | Failure::Lane { .. }
-            | Failure::Checkpoint { .. }
-            | Failure::Contradiction(_)
-            | Failure::Replaced { .. }
-            | Failure::Inconsistent { .. } => DAMAGED,
-            // 21 was used by older releases, for directories with authentication.
+            Failure::Contradiction(_) | Failure::Replaced { .. } | Failure::Inconsistent { .. } => {
+                EXIT_CORRUPT
+            } // 21 was used by older releases, for directories with authentication.
         }
     }
 }
-
-/// The exit code when acknowledged data is corrupt or missing.
-const DAMAGED: u8 = 19;
 
 /// The exit code after a panic.
 const PANIC_EXIT_CODE: i32 = 70;
@@ -287,16 +167,6 @@ pub fn end_at_panics() {
     }));
 }
 
-impl From<RecoverError> for Failure {
-    fn from(error: RecoverError) -> Failure {
-        if error.is_newer() {
-            Failure::NewerRecord { what: error.to_string() }
-        } else {
-            Failure::Recover(error)
-        }
-    }
-}
-
 impl From<&Failure> for ExitCode {
     fn from(failure: &Failure) -> ExitCode {
         ExitCode::from(failure.code())
@@ -307,8 +177,9 @@ impl From<&Failure> for ExitCode {
 mod tests {
     use std::process::Command;
 
+    use cored_net::{runtime, testing::driver};
+
     use super::*;
-    use crate::runtime::{self, tests::driver};
 
     const CHILD: &str = "CORED_TEST_PANIC";
 

@@ -4,10 +4,11 @@
 
 use std::sync::Arc;
 
+use cored_config::Config;
+use cored_disk::data_dir::read_identity;
+
 use super::{Failure, bootstrap, discovery};
-use crate::config::Config;
 use crate::follow::{self, Asks, Source};
-use crate::storage::data_dir::read_identity;
 
 /// Seeds the data directory from the source, if this is the first member's first startup.
 pub(super) fn copy(config: &Config) -> Result<(), Failure> {

@@ -2,11 +2,12 @@
 
 use std::fmt::Write as _;
 
+use cored_config::{Config, ETCD_VERSION, Url, VERSION};
+use cored_disk::disk_reserve::RESERVE;
+use cored_disk::files::disk_bytes;
+
 use super::io_methods::IoMethods;
 use super::listen;
-use crate::config::{Config, ETCD_VERSION, Url, VERSION};
-use crate::storage::disk_reserve::RESERVE;
-use crate::storage::files::disk_bytes;
 
 /// Returns the banner, which is printed when the member starts serving.
 pub(super) fn text(config: &Config, io: IoMethods) -> String {

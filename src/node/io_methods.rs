@@ -1,12 +1,12 @@
 //! Chooses the I/O backends for sockets and logs: io_uring, or epoll and threads where it is
 //! unavailable.
 
+use cored_config::Io;
+use cored_net::runtime::Driver;
 use cored_wal::disk::direct::Way;
 
 use super::failure::Failure;
 use super::limits;
-use crate::config::Io;
-use crate::runtime::Driver;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IoMethods {

@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use cored_config::Config;
+use cored_config::tls::Tls;
+use cored_disk::checkpoints::Checkpoints;
+use cored_engine::checkpoint_format::Needs;
+use cored_store::cluster::Members;
+
 use super::Failure;
-use crate::checkpoint::Needs;
-use crate::cluster::Members;
-use crate::config::Config;
-use crate::config::tls::Tls;
-use crate::peer;
-use crate::storage::checkpoints::Checkpoints;
 
 /// How long to insist on the leader's checkpoint. After that, any member's will do.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 /// with [`Failure::Removed`] if this member is removed in the meantime.
 pub(super) fn copy_checkpoint(
     checkpoints: &mut Checkpoints,
-    (peers, tls): (&peer::Checkpoints, &Tls),
+    (peers, tls): (&cored_peer::Checkpoints, &Tls),
     mut members: Members,
     config: &Config,
     follows: bool,
@@ -69,12 +69,12 @@ pub(super) fn copy_checkpoint(
         retry = RETRY_MAX.min(2 * retry);
         update(&mut members, tls);
     }
-    Err(Failure::Removed { path: config.data_dir.clone() })
+    Err(cored_disk::Error::Removed { path: config.data_dir.clone() }.into())
 }
 
 /// Refreshes the membership from the peers, which may be replaced while this member waits.
 fn update(members: &mut Members, tls: &Tls) {
-    let found = members.others().filter_map(|member| peer::ask(&member.peer_ur_ls, tls).ok());
+    let found = members.others().filter_map(|member| cored_peer::ask(&member.peer_ur_ls, tls).ok());
     let lists = found.filter(|it| it.cluster_id == members.cluster_id).map(|it| it.configuration);
     let latest = lists.max_by_key(|list| list.version);
     if let Some(list) = latest.filter(|list| list.version > members.configuration.version) {

@@ -10,9 +10,10 @@ use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use cored_api::request_queue::RequestQueue;
+
 use super::mesh::Ear;
 use super::wakeup::Ended;
-use crate::api::request_queue::RequestQueue;
 
 /// Maximum duration of one wait.
 const LINGER: Duration = Duration::from_micros(100);
@@ -101,10 +102,11 @@ mod tests {
     use std::os::fd::AsRawFd;
     use std::os::unix::net::UnixStream;
 
+    use cored_api::request_queue::Identity;
+    use cored_engine::request::Request;
+
     use super::*;
-    use crate::api::request_queue::Identity;
     use crate::node::mesh::Mesh;
-    use crate::request::Request;
 
     /// Creates a `Linger` for an idle core whose executor never needs to poll its rings.
     fn linger(at_most: Duration) -> Linger<()> {

@@ -4,16 +4,15 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use cored_config::tls::{Allowed, Tls};
+use cored_config::{Config, Url};
+use cored_disk::data_dir::DataDirectory;
+use cored_frontend::{Listener, Offer, Security};
+use cored_net::tls::{self, Server};
 use socket2::{Domain, Socket, Type};
 
 use super::failure::Failure;
 use super::port;
-use crate::config::tls::{Allowed, Tls};
-use crate::config::{Config, Url};
-use crate::front::{Listener, Offer, Security};
-use crate::peer;
-use crate::storage::data_dir::DataDirectory;
-use crate::tls::{self, Server};
 
 /// The standard library's default backlog. [`Listener`] raises it for clients.
 const BACKLOG: i32 = 128;
@@ -60,7 +59,7 @@ pub(super) fn listen_for_members(
     config: &Config,
     tls: &Tls,
     data_dir: &DataDirectory,
-) -> Result<Vec<peer::Listener>, Failure> {
+) -> Result<Vec<cored_peer::Listener>, Failure> {
     let is_alone = data_dir.was_created_single();
     // After `--force-new-cluster`, the membership contains only this member.
     let may_skip = data_dir.identity().configuration.members.len() <= 1
@@ -72,7 +71,7 @@ pub(super) fn listen_for_members(
         };
         let socket = socket.map_err(|source| failed(url, source))?;
         let tls = url.is_secure().then(|| Server::open(tls.clone())).transpose()?;
-        Ok(peer::Listener { socket, tls })
+        Ok(cored_peer::Listener { socket, tls })
     };
     let (skipped, urls): (Vec<_>, Vec<_>) =
         config.listen_peer_urls.iter().partition(|url| may_skip && url.is_local());

@@ -6,16 +6,14 @@
 use std::sync::PoisonError;
 use std::time::Instant;
 
+use cored_engine::Input;
+use cored_engine::order::Order;
+use cored_engine::request::Request;
+use cored_metrics::hot::{Access, Hot};
+use cored_metrics::progress::Mark;
 use cored_proto::etcdserverpb as pb;
+use cored_store::watch::WatchInput;
 use pb::request_op::Request as Op;
-
-use crate::engine::Input;
-use crate::metrics;
-use crate::metrics::hot::{Access, Hot};
-use crate::metrics::progress::Mark;
-use crate::order::Order;
-use crate::request::Request;
-use crate::watch::WatchInput;
 
 /// Target number of sampled operations per second. Each costs about half a microsecond.
 const SAMPLES: u64 = 1000;
@@ -62,7 +60,7 @@ impl Default for Load {
 
 impl Load {
     /// Counts a request or an input of a watch stream.
-    pub(super) fn count(&mut self, metrics: &metrics::Core, input: &Input) {
+    pub(super) fn count(&mut self, metrics: &cored_metrics::Core, input: &Input) {
         let request = match input {
             Input::Request(id, request) => {
                 self.taken = id.number;
@@ -88,7 +86,7 @@ impl Load {
 
     /// Counts a request by key and picks the next one to sample. The gap is random, because clients
     /// may send requests in a fixed pattern.
-    fn sample(&mut self, metrics: &metrics::Core, request: &Request) {
+    fn sample(&mut self, metrics: &cored_metrics::Core, request: &Request) {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 17;
         self.random ^= self.random << 5;
@@ -104,7 +102,7 @@ impl Load {
     }
 
     /// Recomputes the sampling interval, which bounds the cost of sampling. Call on every tick.
-    pub(super) fn adapt(&mut self, metrics: &metrics::Core, now_ms: u64) {
+    pub(super) fn adapt(&mut self, metrics: &cored_metrics::Core, now_ms: u64) {
         if now_ms < self.adapted_ms + ADAPT_MS {
             return;
         }
@@ -124,7 +122,7 @@ impl Load {
     /// durable yet.
     pub(super) fn note_turn(
         &self,
-        metrics: &metrics::Core,
+        metrics: &cored_metrics::Core,
         order: &Order,
         unpersisted: usize,
         at: Instant,
@@ -189,9 +187,10 @@ fn is_probe(range: &pb::RangeRequest) -> bool {
 mod tests {
     use std::sync::Mutex;
 
+    use cored_engine::request::RequestId;
+    use cored_metrics::hot::report;
+
     use super::*;
-    use crate::metrics::hot::report;
-    use crate::request::RequestId;
 
     fn input(number: u64, request: Request) -> Input {
         Input::Request(RequestId::of_member(number), request)
@@ -203,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_sample_is_bounded_and_shows_the_true_rates() {
-        let (metrics, mut load) = (metrics::Core::default(), Load::default());
+        let (metrics, mut load) = (cored_metrics::Core::default(), Load::default());
         for second in 0..20_u64 {
             load.adapt(&metrics, second * 1000);
             for number in 0..20_000 {

@@ -26,12 +26,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use cored_config::{LogConfig, LogFormat, Rotation};
+use cored_os::timestamp;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
-use crate::config::{self, LogConfig, LogFormat, Rotation};
 use output::{Output, Writer};
 use repeats::{INTERVAL_MS, Repeats};
 use rotation::RotatingFile;
@@ -102,7 +103,7 @@ enum Form {
 }
 
 struct Log {
-    level: config::Level,
+    level: cored_config::Level,
     form: Form,
     outputs: Vec<Output>,
     /// Standard error, even if the log goes elsewhere.
@@ -116,13 +117,14 @@ struct Log {
 impl Log {
     fn open(config: &LogConfig) -> io::Result<Log> {
         let (level, form) = match config.format {
-            _ if is_for_people(config) => (config::Level::Warn, Form::Plain),
+            _ if is_for_people(config) => (cored_config::Level::Warn, Form::Plain),
             LogFormat::Json | LogFormat::Auto => (config.level, Form::Json),
             LogFormat::Console => (config.level, Form::Console),
         };
         let start = |name: &str| {
             let left_out = move |count| {
-                let mut line = Line::new(config::Level::Warn, "nobody read the log for some time");
+                let mut line =
+                    Line::new(cored_config::Level::Warn, "nobody read the log for some time");
                 line.left_out(count);
                 line.text(form)
             };
@@ -150,7 +152,7 @@ impl Log {
 
     fn write(&self, line: &Line) {
         let text = line.text(self.form);
-        let is_error = line.level >= config::Level::Error;
+        let is_error = line.level >= cored_config::Level::Error;
         self.outputs.iter().for_each(|output| output.add(&text, is_error));
     }
 
@@ -196,12 +198,12 @@ impl<S: Subscriber> Layer<S> for Lines {
     }
 }
 
-fn level(level: &Level) -> config::Level {
+fn level(level: &Level) -> cored_config::Level {
     match *level {
-        Level::ERROR => config::Level::Error,
-        Level::WARN => config::Level::Warn,
-        Level::INFO => config::Level::Info,
-        _ => config::Level::Debug,
+        Level::ERROR => cored_config::Level::Error,
+        Level::WARN => cored_config::Level::Warn,
+        Level::INFO => cored_config::Level::Info,
+        _ => cored_config::Level::Debug,
     }
 }
 
@@ -213,7 +215,7 @@ fn caller(metadata: &Metadata<'_>) -> String {
 }
 
 struct Line {
-    level: config::Level,
+    level: cored_config::Level,
     since_1970_us: u64,
     caller: String,
     message: String,
@@ -221,7 +223,7 @@ struct Line {
 }
 
 impl Line {
-    fn new(level: config::Level, message: &str) -> Line {
+    fn new(level: cored_config::Level, message: &str) -> Line {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Line {
             level,
@@ -286,7 +288,7 @@ impl Line {
     }
 
     fn plain(&self) -> String {
-        let level = if self.level == config::Level::Warn { "warning" } else { self.level() };
+        let level = if self.level == cored_config::Level::Warn { "warning" } else { self.level() };
         let mut line = format!("{level}: {}", self.message());
         let fields = self.fields.iter().map(|(key, value)| match value {
             Value::String(text) => format!("{key}: {text}"),
@@ -306,10 +308,10 @@ impl Line {
 
     fn level(&self) -> &'static str {
         match self.level {
-            config::Level::Debug => "debug",
-            config::Level::Info => "info",
-            config::Level::Warn => "warn",
-            config::Level::Error => "error",
+            cored_config::Level::Debug => "debug",
+            cored_config::Level::Info => "info",
+            cored_config::Level::Warn => "warn",
+            cored_config::Level::Error => "error",
         }
     }
 }
@@ -344,35 +346,13 @@ impl Visit for Line {
     }
 }
 
-/// RFC 3339 with microseconds, in UTC.
-#[must_use]
-pub fn timestamp(since_1970_us: u64) -> String {
-    let (seconds, us) = (since_1970_us / 1_000_000, since_1970_us % 1_000_000);
-    let (year, month, day) = date(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{us:06}Z")
-}
-
-/// Converts days since 1970-01-01 to year, month and day. Internally years start in March, so that
-/// the leap day comes last. 400 years have 146,097 days.
-fn date(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
-    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let (month, next) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    (era * 400 + year + next, month, day)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn line(message: &str, fields: &Map<String, Value>) -> Line {
         let (since_1970_us, caller) = (1_795_534_069_136_753, "node/mod.rs:7".to_owned());
-        let line = Line::new(config::Level::Info, message);
+        let line = Line::new(cored_config::Level::Info, message);
         Line { since_1970_us, caller, fields: fields.clone(), ..line }
     }
 
@@ -418,7 +398,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = |name: &str| directory.path().join(name).display().to_string();
         let config = LogConfig {
-            level: config::Level::Warn,
+            level: cored_config::Level::Warn,
             outputs: vec![path("a"), path("b")],
             format: LogFormat::Json,
             rotation: None,

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::thread;
 
+use cored_api::jwt::Jwt;
+use cored_api::passwords::Passwords;
+use cored_api::sessions::Sessions;
+use cored_api::tokens::Issuer;
+use cored_config::{AuthToken, Config};
+
 use super::{Failure, system};
-use crate::api::jwt::Jwt;
-use crate::api::passwords::Passwords;
-use crate::api::sessions::Sessions;
-use crate::api::tokens::Issuer;
-use crate::config::{AuthToken, Config};
 
 /// Niceness of the hashing threads. Requests from authenticated clients have priority, but many
 /// clients time out authentication after five seconds. With twelve busy processes per CPU it takes

@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use atomic_waker::AtomicWaker;
 use concurrent_queue::ConcurrentQueue;
+use cored_store::types::CoreId;
 
 use super::wakeup::{Ended, Wakeup};
-use crate::keys::CoreId;
 
 /// Limit on queued peer messages across all cores. At the limit, reading from peers pauses.
 const FORWARDED_BYTES_MAX: usize = 64 << 20;

@@ -18,11 +18,10 @@
 //! disk_watch     logs disk stalls                  following   starts a standby
 //! ```
 //!
-//! The data directory and its contents are handled by [`storage`](crate::storage).
+//! The data directory and its contents are handled by [`storage`](cored_disk).
 
 mod alarms;
 pub(crate) mod bootstrap;
-pub(crate) mod clock;
 mod comparison;
 mod core;
 mod counting;
@@ -58,28 +57,29 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use crate::cluster::Members;
-use crate::config::tls::Tls;
-use crate::config::{Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, Url, VERSION};
-use crate::engine::{CoreMessage, STOP_MS};
+use cored_config::tls::Tls;
+use cored_config::{Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, Url, VERSION};
+use cored_disk::checkpoints::Checkpoints;
+use cored_disk::checkpoints::copy::{MADE_WITHIN, Outgoing};
+use cored_disk::convert::convert;
+use cored_disk::data_dir::{DataDirectory, Identity};
+use cored_disk::disk_reserve::DiskReserve;
+use cored_disk::logs::{self, Logs};
+use cored_engine::order::Order;
+use cored_engine::replay::Recovery;
+use cored_engine::{CoreMessage, STOP_MS};
+use cored_frontend::{Acceptor, Incoming, Limits};
+use cored_net::runtime::{self, Driver};
+use cored_net::tls::Server;
+use cored_os::Clock;
+use cored_peer::LinksSetup;
+use cored_store::cluster::Members;
+use cored_store::mvcc::base::Base;
+use cored_store::types::{CoreId, LaneId};
+
 use crate::follow;
-use crate::front::{self, Acceptor, Incoming, Limits};
-use crate::keys::{CoreId, LaneId};
-use crate::metrics;
-use crate::mvcc::base::Base;
-use crate::order::Order;
-use crate::peer::{self, LinksSetup};
-use crate::replay::Recovery;
-use crate::runtime::{self, Driver};
+use crate::storage::CheckpointSender;
 use crate::storage::background::{self, Background, Replaced};
-use crate::storage::checkpoints::Checkpoints;
-use crate::storage::checkpoints::copy::{MADE_WITHIN, Outgoing};
-use crate::storage::convert::convert;
-use crate::storage::data_dir::{DataDirectory, Identity};
-use crate::storage::disk_reserve::DiskReserve;
-use crate::storage::logs::{self, Logs};
-use crate::tls::Server;
-use clock::Clock;
 use executor::{CoreSetup, Event, Shared};
 use io_methods::IoMethods;
 use mesh::{Bell, Mesh};
@@ -125,7 +125,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
     listen::check_certificates(&config)?;
     convert(&config)?;
     following::copy(&config)?;
-    let data_dir = DataDirectory::open(&config)?;
+    let data_dir =
+        DataDirectory::open(&config, || bootstrap::begin(&config).map_err(Failure::from))?;
     let tls = listen::tls(&config)?;
     let peer_tls = Arc::new(listen::peer_tls(&config)?);
     let peer_listeners = listen::listen_for_members(&config, &peer_tls, &data_dir)?;
@@ -144,7 +145,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
         .start(ring(bell()))
         .map_err(system("start the thread that manages the reserve on the disk"))?;
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
-    let peers = peer::Checkpoints::new(&members, data_dir.identity().lanes, Arc::clone(&peer_tls));
+    let peers =
+        cored_peer::Checkpoints::new(&members, data_dir.identity().lanes, Arc::clone(&peer_tls));
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, asks) = following::start(&config, data_dir.identity().cluster)?;
     let shared = Arc::new(Shared {
@@ -154,18 +156,18 @@ pub fn run(config: Config) -> Result<(), Failure> {
         clock: Clock::start(),
         order: Arc::new(Order::new(data_dir.identity().lanes, config.cores)),
         log_bytes: logs.used_bytes,
-        memory_bytes: limits::memory_bytes(),
+        memory_bytes: cored_os::memory_bytes(),
         checkpoint_dir,
         newest: background.newest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         pulses: (0..config.cores).map(|_| Pulse::default()).collect(),
-        metrics: (0..config.cores).map(|_| Arc::new(metrics::Core::default())).collect(),
+        metrics: (0..config.cores).map(|_| Arc::new(cored_metrics::Core::default())).collect(),
         identity: data_dir.identity().clone(),
         limits: front_limits(&config, &machine, &peer_listeners, &members),
         members,
         io,
         issuer,
-        source,
+        source: source.map(|source| source as _),
         passwords: login::start_hashing(&config)?,
         config,
     });
@@ -213,7 +215,7 @@ fn ring(bell: Bell<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
 fn start_background(
     checkpoints: Checkpoints,
     reserve: &DiskReserve,
-    peers: peer::Checkpoints,
+    peers: cored_peer::Checkpoints,
     events: &Sender<Event>,
     bell: Bell<CoreMessage>,
 ) -> Result<Background, Failure> {
@@ -227,11 +229,11 @@ fn start_background(
 fn start_links(
     shared: &Shared,
     background: &Background,
-    listeners: Vec<peer::Listener>,
+    listeners: Vec<cored_peer::Listener>,
     tls: &Arc<Tls>,
     bell: Bell<CoreMessage>,
 ) -> Result<Vec<LinksSetup>, Failure> {
-    let outgoing = Arc::new(Outgoing {
+    let outgoing = Arc::new(CheckpointSender(Outgoing {
         path: shared.checkpoint_dir.clone(),
         newest: shared.newest.clone(),
         order: Arc::clone(&shared.order),
@@ -239,15 +241,15 @@ fn start_links(
         made_within: MADE_WITHIN,
         hurry: background.hurry_handle(),
         ring: Box::new(ring(bell)),
-    });
+    }));
     let numbers = (shared.config.cores, shared.identity.lanes);
-    peer::start(&shared.members, numbers, logs::salt(), listeners, tls, outgoing)
+    cored_peer::start(&shared.members, numbers, logs::salt(), listeners, tls, outgoing)
         .map_err(system("start the threads for connections to other members"))
 }
 
 fn start_acceptor(
     shared: &Shared,
-    listeners: Vec<front::Listener>,
+    listeners: Vec<cored_frontend::Listener>,
     tls: Option<Server>,
 ) -> Result<(Acceptor, Vec<Incoming>), Failure> {
     let cores = usize::from(shared.config.cores);
@@ -276,7 +278,7 @@ fn start_cores(
     let mut background = Some(background);
     let Recovery { start, lanes, .. } = logs.recovery;
     let mut lanes: Vec<_> = (0..).map(LaneId).zip(lanes).collect();
-    let places = limits::places(shared.config.cores, &limits::cpus());
+    let places = limits::places(shared.config.cores, &cored_os::cpus());
     let opened = logs.open.into_iter().zip(logs.retained).zip(places);
     for ((number, ((log, retained), cpu)), ((mesh, links_setup), incoming)) in
         (0..).zip(opened).zip(connections)
@@ -308,20 +310,20 @@ fn start_cores(
 fn front_limits(
     config: &Config,
     machine: &limits::Machine,
-    peer_listeners: &[peer::Listener],
+    peer_listeners: &[cored_peer::Listener],
     members: &Members,
 ) -> Limits {
     let others = members.others().count().max(OTHERS_MIN);
-    let peer_files = peer::files_max(peer_listeners, config.cores, others);
+    let peer_files = cored_peer::files_max(peer_listeners, config.cores, others);
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
-    let memory_bytes = limits::memory_bytes();
+    let memory_bytes = cored_os::memory_bytes();
     Limits {
         connections_max: connections_max.min((memory_bytes / CONNECTION_BYTES) as usize),
         streams_max: config.max_concurrent_streams,
         all_streams_max: (memory_bytes / 4 / STREAM_BYTES) as usize,
-        message_bytes_max: crate::sizes::message_bytes(config.max_request_bytes),
-        partial_bytes_max: crate::sizes::pending_bytes(config.max_request_bytes),
+        message_bytes_max: cored_store::sizes::message_bytes(config.max_request_bytes),
+        partial_bytes_max: cored_store::sizes::pending_bytes(config.max_request_bytes),
         ping_interval_min: config.keepalive_min_time,
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,

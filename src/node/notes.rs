@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use cored_config::{Retention, go};
+use cored_engine::{Decision, ListChange, Note, Step};
+use cored_metrics::slow::SlowRequest;
+use cored_os::timestamp;
 use cored_proto::etcdserverpb::AlarmType;
-
-use super::logging::timestamp;
-use crate::cluster::Named;
-use crate::config::{Retention, go};
-use crate::engine::{Decision, ListChange, Note, Step};
-use crate::metrics::slow::SlowRequest;
-use crate::redo::{FOLLOWS, FULL_DISK};
-use crate::release::{ClusterVersion, Downgrade};
+use cored_store::cluster::Named;
+use cored_store::format_version::{ClusterVersion, Downgrade};
+use cored_store::redo::{FOLLOWS, FULL_DISK};
 
 pub(super) fn log(note: Note) {
     match note {

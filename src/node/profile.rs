@@ -19,12 +19,12 @@ use std::sync::atomic::{AtomicI32, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use cored_api::{ProfileForm, Profiled};
+use cored_metrics::Process;
 use futures_channel::oneshot;
 
 use self::callers::{Callers, Registers, STACK, registers};
 use self::report::Profile;
-use crate::api::{ProfileForm, Profiled};
-use crate::metrics::Process;
 
 /// CPU time between two samples, as in Go.
 const PERIOD_US: libc::suseconds_t = 10_000;

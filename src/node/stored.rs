@@ -4,19 +4,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cored_config::Config;
+use cored_config::tls::Tls;
+use cored_disk::checkpoints::Checkpoints;
+use cored_disk::data_dir::DataDirectory;
+use cored_disk::logs::Logs;
+use cored_disk::mapped;
+use cored_engine::replay::Start;
+use cored_store::cluster::Members;
+use cored_store::mvcc::base::Base;
+
 use super::failure::Failure;
 use super::io_methods::IoMethods;
-use super::{following, joining, limits};
-use crate::cluster::Members;
-use crate::config::Config;
-use crate::config::tls::Tls;
-use crate::mvcc::base::Base;
-use crate::peer;
-use crate::replay::Start;
-use crate::storage::checkpoints::Checkpoints;
-use crate::storage::data_dir::DataDirectory;
-use crate::storage::logs::Logs;
-use crate::storage::{forced, mapped};
+use super::{following, joining};
+use crate::storage::forced;
 
 /// A member's state as recovered from disk.
 pub(super) struct Stored {
@@ -40,24 +41,24 @@ impl Stored {
         io: IoMethods,
         peer_tls: &Arc<Tls>,
     ) -> Result<Stored, Failure> {
-        let huge_pages = limits::allow_huge_pages(false);
+        let huge_pages = cored_os::allow_huge_pages(false);
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let damaged = |failure: Failure| failure.in_cluster(has_others);
         let open =
             |data_dir: &DataDirectory| Checkpoints::open(data_dir.path(), data_dir.identity());
-        let mut checkpoints = open(&data_dir).map_err(damaged)?;
+        let mut checkpoints = open(&data_dir).map_err(|error| damaged(error.into()))?;
         let follows = following::needs_checkpoint(config, data_dir.has_data());
         if data_dir.joins_cluster() || follows {
             let members = data_dir.members(config, &Start::default())?;
             let lanes = data_dir.identity().lanes;
-            let peers = peer::Checkpoints::new(&members, lanes, Arc::clone(peer_tls));
+            let peers = cored_peer::Checkpoints::new(&members, lanes, Arc::clone(peer_tls));
             let peers = (&peers, &**peer_tls);
             joining::copy_checkpoint(&mut checkpoints, peers, members, config, follows)?;
             data_dir.note_checkpoint();
             checkpoints = open(&data_dir)?;
         }
         let began = Instant::now();
-        let checkpoint = checkpoints.state().map_err(damaged)?;
+        let checkpoint = checkpoints.state().map_err(|error| damaged(error.into()))?;
         if has_others || checkpoint.members.as_ref().is_some_and(|known| known.members.len() > 1) {
             // Log replay comes next and may read checkpoint blocks.
             checkpoints.avoid_unreadable();
@@ -67,7 +68,7 @@ impl Stored {
         let logs = forced::open(&mut data_dir, config, io.log, &checkpoint, base.as_ref());
         let logs = logs.map_err(damaged)?;
         checkpoints.set_identity(data_dir.identity());
-        limits::allow_huge_pages(huge_pages);
+        cored_os::allow_huge_pages(huge_pages);
         let members = Arc::new(data_dir.members(config, &logs.recovery.start)?);
         Ok(Stored { data_dir, checkpoints, base, logs, members, took: began.elapsed() })
     }

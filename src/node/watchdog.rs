@@ -12,7 +12,7 @@ use std::task::Waker;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::clock::Clock;
+use cored_os::Clock;
 
 /// A core's tick interval, and so the maximum time between its heartbeats.
 pub(super) const BEAT_MS: u64 = 100;

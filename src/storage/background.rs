@@ -17,16 +17,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use concurrent_queue::ConcurrentQueue;
+use cored_disk::checkpoints::latest::Newest;
+use cored_disk::checkpoints::{Checkpoints, Hurry};
+use cored_disk::disk_reserve::DiskReserve;
+use cored_engine::checkpoint_format::Needs;
+use cored_engine::{CheckpointBuild, Effects, NeedsCheckpoint};
+use cored_peer::Links;
+use cored_store::mvcc;
+use cored_store::mvcc::base::Base;
 
-use super::backups::Newest;
-use super::checkpoints::{Checkpoints, Hurry};
-use super::disk_reserve::DiskReserve;
-use crate::checkpoint::Needs;
-use crate::engine::{CheckpointBuild, Effects, NeedsCheckpoint};
-use crate::mvcc;
-use crate::mvcc::base::Base;
 use crate::node::logging;
-use crate::peer::{self, Links};
 
 /// Interval between scrubs of the latest checkpoint. Scrubbing only runs while there are no jobs.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -79,7 +79,7 @@ impl Background {
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
-        peers: peer::Checkpoints,
+        peers: cored_peer::Checkpoints,
         replaced: impl Fn(Replaced) + Send + 'static,
         ring: impl Fn() + Send + 'static,
     ) -> io::Result<Background> {
@@ -232,7 +232,7 @@ impl Scrub {
 /// the peer's log. Returns whether it succeeded.
 fn fetch(
     checkpoints: &mut Checkpoints,
-    peers: &peer::Checkpoints,
+    peers: &cored_peer::Checkpoints,
     NeedsCheckpoint { member, lane, kept }: NeedsCheckpoint,
     urls: &[String],
 ) -> bool {
@@ -243,7 +243,7 @@ fn fetch(
 /// Replaces the corrupt checkpoint with a peer's latest. Returns whether it succeeded.
 fn repair(
     checkpoints: &mut Checkpoints,
-    peers: &peer::Checkpoints,
+    peers: &cored_peer::Checkpoints,
     member: u64,
     urls: &[String],
 ) -> bool {
@@ -258,7 +258,7 @@ fn repair(
 /// Copies a peer's latest checkpoint if it satisfies `needs`. Returns whether it did.
 fn copy(
     checkpoints: &mut Checkpoints,
-    peers: &peer::Checkpoints,
+    peers: &cored_peer::Checkpoints,
     (member, urls): (u64, &[String]),
     needs: &Needs,
     why: &str,

@@ -6,57 +6,21 @@ mod etcd;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::checkpoints::{Found, block_file};
-use super::files;
-use crate::api::backup::{Backup, Format, Later, Source};
-use crate::api::status::Status;
-use crate::checkpoint::{ALIGN_BYTES, Snapshot};
-use crate::mvcc::base::BlockRef;
-use crate::runtime::File;
+use cored_api::backup::{Backup, Later, Source};
+use cored_api::status::Status;
+use cored_disk::checkpoints::latest::{Newest, Slot};
+use cored_disk::checkpoints::{Found, block_file};
+use cored_disk::files;
+use cored_engine::checkpoint_format::{ALIGN_BYTES, Snapshot};
+use cored_net::client::snapshot::Format;
+use cored_net::runtime::File;
+use cored_store::mvcc::base::BlockRef;
 
 /// Maximum concurrent backups per member. Each one pins its checkpoint's blocks on disk.
 const READING_MAX: usize = 16;
-
-/// Counts toward [`READING_MAX`] until dropped.
-type Slot = Weak<(Mutex<Option<Found>>, Condvar)>;
-
-/// The latest checkpoint, published by the background thread. Each backup in progress holds a weak
-/// reference, used only to count them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Newest(Arc<(Mutex<Option<Found>>, Condvar)>);
-
-impl Newest {
-    pub(crate) fn set(&self, found: Option<Found>) {
-        *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = found;
-        self.0.1.notify_all();
-    }
-
-    pub(crate) fn get(&self) -> Option<Found> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Blocks until the latest checkpoint satisfies `is_enough`, and returns it. Returns `None`
-    /// after the timeout `within`.
-    pub(crate) fn wait_for(
-        &self,
-        within: Duration,
-        is_enough: impl Fn(Option<&Found>) -> bool,
-    ) -> Option<Found> {
-        let (newest, changed) = &*self.0;
-        let deadline = Instant::now() + within;
-        let mut found = newest.lock().unwrap_or_else(PoisonError::into_inner);
-        while !is_enough(found.as_ref()) {
-            let left = deadline.checked_duration_since(Instant::now())?;
-            found = changed.wait_timeout(found, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        found.clone()
-    }
-}
 
 /// Serves backups of a directory's latest checkpoint.
 pub(crate) struct Backups {
@@ -70,10 +34,8 @@ impl Backups {
     }
 
     async fn begin(&self, format: Format) -> io::Result<Box<dyn Backup>> {
-        let slot = Arc::downgrade(&self.newest.0);
-        if Arc::weak_count(&self.newest.0) > READING_MAX {
-            return Err(io::Error::other(Status::TOO_MANY_REQUESTS.message));
-        }
+        let slot = self.newest.reader_slot(READING_MAX);
+        let slot = slot.ok_or_else(|| io::Error::other(Status::TOO_MANY_REQUESTS.message))?;
         let found = self.newest.get().ok_or(io::ErrorKind::NotFound)?;
         if format == Format::Etcd {
             return Ok(Box::new(etcd::Conversion::start(found, slot).await?));

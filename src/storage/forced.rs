@@ -15,16 +15,15 @@
 
 use std::sync::Arc;
 
+use cored_config::Config;
+use cored_disk::data_dir::DataDirectory;
+use cored_disk::logs::{self, Logs};
+use cored_engine::replay::{CheckpointState, alone};
 use cored_proto::etcdserverpb as pb;
+use cored_store::mvcc::base::Base;
 use cored_wal::disk::direct::Way;
 
-use super::data_dir::DataDirectory;
-use super::logs::{self, Logs};
-use crate::config::Config;
-use crate::mvcc::base::Base;
 use crate::node::Failure;
-use crate::peer;
-use crate::replay::{CheckpointState, alone};
 
 /// Like [`logs::open`], but first removes the other members if the flag is set.
 pub(crate) fn open(
@@ -45,9 +44,10 @@ pub(crate) fn open(
     let Some(configuration) = data_dir.left_others(start.members.as_ref()) else {
         return Ok(logs);
     };
-    let records = alone::leave_others(&logs.recovery, configuration)?;
+    let records =
+        alone::leave_others(&logs.recovery, configuration).map_err(cored_disk::Error::from)?;
     logs.append(&records)?;
-    open(data_dir)
+    Ok(open(data_dir)?)
 }
 
 /// Step 1. Does nothing if this is already the only member.
@@ -62,7 +62,7 @@ fn leave_others(data_dir: &mut DataDirectory, config: &Config, logs: &Logs) -> R
     let birth = members.configuration.birth;
     let is_same = |theirs: u64| theirs == birth || theirs == 0 || birth == 0;
     let responds = |member: &&pb::Member| {
-        let found = peer::ask(&member.peer_ur_ls, &config.peer_tls);
+        let found = cored_peer::ask(&member.peer_ur_ls, &config.peer_tls);
         found.is_ok_and(|found| {
             found.cluster_id == members.cluster_id && is_same(found.configuration.birth)
         })

@@ -7,14 +7,14 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "only values count as memory",
         rule: "load",
-        file: "src/mvcc/mod.rs",
+        file: "crates/store/src/mvcc/mod.rs",
         replace: "(VERSION_BYTES + key.len()) as u64 + ",
         with: "",
     },
     Mutant {
         name: "writes are not delayed while a checkpoint is built",
         rule: "load",
-        file: "src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director.rs",
         replace: "let limit = limit.filter(|_| is_built);",
         with: "let limit = limit.filter(|_| is_built && false);",
     },
@@ -24,7 +24,7 @@ pub const MUTANTS: &[Mutant] = &[
 pub const OF_CLUSTER: &[Mutant] = &[Mutant {
     name: "a follower takes all entries while its memory is used up",
     rule: "load",
-    file: "src/engine/requests/backpressure.rs",
+    file: "crates/engine/src/engine/requests/backpressure.rs",
     replace: "if !is_used_up ||",
     with: "if true || !is_used_up ||",
 }];

@@ -32,12 +32,6 @@ const SIMULATIONS: [(&[&str], &[Mutant]); 6] = [
     (&["--load", "--members", "3", "--seeds", "16"], load::OF_CLUSTER),
 ];
 
-/// Modules that the simulation does not need, omitted to speed up the build.
-const LEFT_OUT: &[&str] = &[
-    "metrics", "api", "front", "node", "storage", "ctl", "peer", "tls", "runtime", "client", "dns",
-    "follow", "backup",
-];
-
 #[test]
 fn every_mutant_still_applies() {
     for mutant in all_mutants() {
@@ -118,7 +112,10 @@ fn branch(text: &str, number: usize, mutant: &Mutant) -> (usize, String) {
     let body = enclosing_body(text, start..start + replace.len());
     let body = body.unwrap_or_else(|| panic!("{name}: not inside a function of {file}"));
     let changed = text[body.clone()].replacen(replace, with, 1);
-    (body.start, format!("if *crate::MUTANT == Some({number}) {{ return {{\n{changed}}}; }}\n"))
+    (
+        body.start,
+        format!("if *cored_store::MUTANT == Some({number}) {{ return {{\n{changed}}}; }}\n"),
+    )
 }
 
 /// The lines between the braces of the outermost function that contains `inner`. It relies on the
@@ -135,21 +132,16 @@ fn enclosing_body(text: &str, inner: Range<usize>) -> Option<Range<usize>> {
     })
 }
 
-/// The crate root without the [`LEFT_OUT`] modules, plus a static with the selected mutant's index.
+/// The root of `cored_store`, with a static that holds the index of the chosen mutant.
 fn changed_root(text: &str) -> String {
-    let is_left_out = |line: &&str| {
-        let module = line.strip_prefix("pub mod ").and_then(|rest| rest.strip_suffix(';'));
-        module.is_some_and(|module| LEFT_OUT.contains(&module))
-    };
-    let lines: Vec<&str> = text.lines().filter(|line| !is_left_out(line)).collect();
     let names: Vec<&str> = all_mutants().map(|mutant| mutant.name).collect();
     format!(
-        "{}
-        static MUTANT: std::sync::LazyLock<Option<usize>> = std::sync::LazyLock::new(|| {{
+        "{text}
+        extern crate self as cored_store;
+        pub static MUTANT: std::sync::LazyLock<Option<usize>> = std::sync::LazyLock::new(|| {{
             let chosen = std::env::var(\"CORED_MUTANT\").ok()?;
             {names:?}.iter().position(|name| *name == chosen)
-        }});",
-        lines.join("\n")
+        }});"
     )
 }
 
@@ -161,25 +153,28 @@ fn build() -> PathBuf {
     if root.exists() {
         fs::remove_dir_all(&root).expect("the previous copy can be removed");
     }
-    for name in ["src", "proto", "wal", "http2", "loadgen", "benches"] {
+    for name in ["src", "proto", "wal", "crates", "loadgen", "benches"] {
         copy_folder(&from.join(name), &root.join(name));
     }
     let read = |file| fs::read_to_string(from.join(file)).expect("a file of the sources");
     let mut files = changed_sources();
-    files.insert("src/lib.rs", changed_root(&read("src/lib.rs")));
+    files.insert("crates/store/src/lib.rs", changed_root(&read("crates/store/src/lib.rs")));
     files.insert("Cargo.lock", read("Cargo.lock"));
-    // The manifest stays unchanged, so that the dependencies need not be built again. Only the
-    // binary gets another name, so that it does not replace the real simulation.
-    let manifest = read("Cargo.toml").replace("name = \"sim\"", "name = \"mutant\"");
-    files.insert("Cargo.toml", manifest);
-    fs::rename(root.join("src/bin/sim.rs"), root.join("src/bin/mutant.rs")).expect("a binary");
+    // The copy shares the target directory, to reuse the dependencies. Another version and binary name keep its own
+    // artifacts from replacing the real ones.
+    let version = concat!("version = \"", env!("CARGO_PKG_VERSION"));
+    files.insert(
+        "Cargo.toml",
+        read("Cargo.toml").replacen(version, &format!("{version}-mutants"), 1),
+    );
+    let manifest = read("crates/sim/Cargo.toml").replace("name = \"sim\"", "name = \"mutant\"");
+    files.insert("crates/sim/Cargo.toml", manifest);
     for (file, text) in files {
         fs::write(root.join(file), text).expect("a file of the copy");
     }
     let target = scratch.parent().expect("it is in the target directory");
     let output = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--offline", "--workspace", "--features", "sim"])
-        .args(["--bin", "mutant"])
+        .args(["build", "--quiet", "--offline", "--workspace", "--bin", "mutant"])
         .current_dir(&root)
         .env("CARGO_TARGET_DIR", target)
         .output()

@@ -7,23 +7,24 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use bytes::Bytes;
+use cored_disk::disk_reserve::DiskReserve;
+use cored_engine::Setup;
+use cored_engine::lane::Retained;
+use cored_engine::order::Order;
+use cored_engine::replay::{CheckpointState, recover};
+use cored_engine::request::{Answer, Reply};
+use cored_net::testing::{driver, task};
+use cored_peer::LinksSetup;
 use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Permit;
+use cored_store::limits::Limits;
+use cored_store::redo::Configuration;
+use cored_store::types::CoreId;
+use cored_store::watch::HubConfig;
 use cored_wal::Options;
 use cored_wal::disk::memory::{Fault, MemoryDisk, Pace};
 
 use super::*;
-use crate::auth::Permit;
-use crate::engine::Setup;
-use crate::keys::CoreId;
-use crate::lane::Retained;
-use crate::order::Order;
-use crate::peer::LinksSetup;
-use crate::redo::Configuration;
-use crate::replay::{CheckpointState, recover};
-use crate::request::{Answer, Reply};
-use crate::runtime::tests::{driver, task};
-use crate::storage::disk_reserve::DiskReserve;
-use crate::watch::HubConfig;
 
 mod cluster;
 
@@ -103,6 +104,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 raft_tick_ms: 100,
                 hub,
                 auto_compaction: None,
+                limits: Limits::SMALL,
             };
             let (shutdown, pulses) = (Arc::clone(&shutdown), Arc::clone(&pulses));
             let client = client.take();
@@ -301,7 +303,7 @@ fn requests_keep_their_order_and_precede_cancellations() {
 
 #[test]
 fn each_write_is_timed_once() {
-    let (mut writes, metrics) = (WriteTimes::default(), metrics::Core::default());
+    let (mut writes, metrics) = (WriteTimes::default(), cored_metrics::Core::default());
     for (groups_started, groups_finished) in [(1, 0), (2, 0), (2, 1), (2, 1), (4, 4)] {
         writes.note(&Stats { groups_started, groups_finished, ..Stats::default() }, &metrics);
     }

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     fn line(message: &str, number: u64) -> Line {
-        let mut line = Line::new(crate::config::Level::Warn, message);
+        let mut line = Line::new(cored_config::Level::Warn, message);
         line.fields.insert("number".into(), number.into());
         line
     }

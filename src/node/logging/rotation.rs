@@ -15,11 +15,11 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use cored_config::Rotation;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use super::{append_to, output, timestamp};
-use crate::config::Rotation;
 
 /// The timestamp in a file name, with `0` for each digit. Such names sort chronologically.
 const TIME_PATTERN: &str = "0000-00-00T00-00-00.000";

@@ -15,7 +15,7 @@ use memmap2::Mmap;
 use object::{Object as _, ObjectSymbol as _, SymbolKind};
 
 /// The directories of the packages in this repository.
-const OWN_PACKAGES: [&str; 4] = ["http2", "loadgen", "proto", "wal"];
+const OWN_PACKAGES: [&str; 3] = ["loadgen", "proto", "wal"];
 
 /// A function and the line that was executing in it.
 #[derive(Default)]
@@ -113,7 +113,11 @@ fn module(file: &str) -> Option<String> {
     let package = match version {
         Some((at, _)) => package[..at].replace('-', "_"),
         None if file.starts_with("/rustc/") => package.to_owned(),
-        None if OWN_PACKAGES.contains(&package) => format!("cored_{package}"),
+        None if OWN_PACKAGES.contains(&package)
+            || file.contains(&format!("crates/{package}/src/")) =>
+        {
+            format!("cored_{package}")
+        }
         // The checkout directory can have any name, and reproducible builds omit it from the
         // binary.
         None => "cored".to_owned(),
@@ -153,6 +157,7 @@ mod tests {
         for (file, expected) in [
             (&*own("src/lib.rs"), Some("cored")),
             (&own("src/node/profile/names.rs"), Some("cored::node::profile::names")),
+            (&own("crates/store/src/mvcc/mod.rs"), Some("cored_store::mvcc")),
             (&own("wal/src/log/mod.rs"), Some("cored_wal::log")),
             ("/registry/src/index-1/aws-lc-rs-1.2.3/src/hmac.rs", Some("aws_lc_rs::hmac")),
             ("/rustc/59807616/library/core/src/ops/mod.rs", Some("core::ops")),

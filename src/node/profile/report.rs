@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::Write as _;
 use std::time::{Duration, SystemTime};
 
+use cored_api::ProfileForm;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::encoding::{bytes, string, uint64};
 
 use super::names::{Place, places};
-use crate::api::ProfileForm;
 
 pub(super) struct Profile {
     /// The sample count for each stack. A stack is its return addresses, innermost first.

@@ -16,20 +16,19 @@ use std::io::{self, BufWriter, Write};
 use std::thread;
 
 use bytes::Bytes;
+use cored_api::backup::{Backup, Later};
+use cored_disk::backup::bbolt::{Layout, Writer};
+use cored_disk::backup::{self, etcd};
+use cored_disk::checkpoints::Found;
+use cored_store::mvcc::VersionRef;
+use cored_store::mvcc::base::{Base, Corrupt, ReadAhead};
+use cored_store::types::{KeyRange, Revision};
 use futures_channel::{mpsc, oneshot};
 use futures_lite::StreamExt as _;
 use futures_lite::future::block_on;
 
 use super::Slot;
-use crate::api::backup::{Backup, Later};
-use crate::backup::bbolt::{Layout, Writer};
-use crate::backup::{self, etcd};
-use crate::keys::{KeyRange, Revision};
-use crate::mvcc::VersionRef;
-use crate::mvcc::base::{Base, Corrupt, ReadAhead};
-use crate::node::limits;
 use crate::storage::background::yield_to_cores;
-use crate::storage::checkpoints::Found;
 
 /// Largest chunk that the thread passes to the core.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -101,7 +100,7 @@ fn convert(found: &Found, measured: oneshot::Sender<u64>, chunks: &mut Sender) -
 /// Iterates over all versions in revision order.
 fn versions(base: &Base) -> impl Iterator<Item = io::Result<VersionRef<'_>>> {
     let all: Box<dyn Iterator<Item = Result<VersionRef<'_>, Corrupt>>> =
-        if base.file_bytes() > limits::memory_bytes() / 2 {
+        if base.file_bytes() > cored_os::memory_bytes() / 2 {
             Box::new(ReadAhead::new(base))
         } else {
             // The check has left all blocks in the page cache.

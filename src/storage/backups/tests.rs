@@ -1,14 +1,15 @@
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
+use cored_disk::backup::etcd::Snapshot as EtcdSnapshot;
+use cored_engine::checkpoint_format::Manifest;
+use cored_store::mvcc::VersionRef;
+use cored_store::mvcc::base::{Base, Mapped, ReadAhead};
+use cored_store::mvcc::build::{Builder, Memory};
+use cored_store::types::{LeaseId, Revision};
 use futures_lite::future::{block_on, poll_once};
 
 use super::*;
-use crate::backup::etcd::Snapshot as EtcdSnapshot;
-use crate::checkpoint::Manifest;
-use crate::keys::{LeaseId, Revision};
-use crate::mvcc::VersionRef;
-use crate::mvcc::base::{Base, Mapped, ReadAhead};
-use crate::mvcc::build::{Builder, Memory};
 
 const KEYS: i64 = 2_000;
 
@@ -69,7 +70,7 @@ fn a_cancelled_conversion_releases_its_slot() {
     block_on(started.read()).expect("a chunk");
     drop(started);
     let deadline = Instant::now() + Duration::from_secs(120);
-    while Arc::weak_count(&newest.0) > 0 {
+    while newest.reader_slot(1).is_none() {
         assert!(Instant::now() < deadline, "the threads do not exit");
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -3,12 +3,12 @@
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
 
+use cored_engine::request::{Slice, SliceOutput};
+use cored_store::auth::{Command, Hash, Refusal};
+use cored_store::cluster::Members;
+use cored_store::types::KeyRange;
+
 use super::*;
-use crate::auth::{Command, Hash, Refusal};
-use crate::cluster::Members;
-use crate::keys::KeyRange;
-use crate::peer;
-use crate::request::{Slice, SliceOutput};
 
 /// Runs three members, each until its `client` completes. The client receives the member ID.
 fn run_cluster<F: Future<Output = ()> + 'static>(
@@ -29,10 +29,10 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
             Members { cluster_id: 5, own_id, mark: own_id, configuration: configuration.clone() };
         std::thread::spawn(move || {
             let cores = 1 + own_id as u16 % 2;
-            let listeners = vec![peer::Listener { socket: listener, tls: None }];
+            let listeners = vec![cored_peer::Listener { socket: listener, tls: None }];
             let (tls, checkpoints) = (Arc::default(), Arc::new(()));
             let links_setups =
-                peer::start(&members, (cores, 3), own_id, listeners, &tls, checkpoints);
+                cored_peer::start(&members, (cores, 3), own_id, listeners, &tls, checkpoints);
             let links_setups = links_setups.expect("threads").into_iter().map(Some).collect();
             let disks: Vec<_> = (0..cores).map(|core| MemoryDisk::new(core.into())).collect();
             let client = move |queue| client(own_id, queue);

@@ -1,0 +1,102 @@
+//! `Maintenance.Snapshot`: streams a backup the way etcd does, so that `etcdctl snapshot save`
+//! works. Each blob holds at most 32 KiB and the number of remaining bytes. A final blob holds the
+//! SHA-256 of the others. The bytes come from a [`Source`].
+
+use std::io;
+use std::pin::Pin;
+
+use bytes::Bytes;
+use cored_engine::request::Request;
+use cored_net::client::snapshot::Format;
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{Permit, Store};
+use sha2::{Digest, Sha256};
+
+use super::status::{Code, Status};
+use super::stream::Responses;
+use super::{Api, Caller, ETCD_CLUSTER_VERSION, encode};
+
+/// Maximum blob size. In etcd only the last blob may be smaller; here any may.
+const BLOB_BYTES: usize = 32 << 10;
+
+/// Backups are zero-padded to a multiple of this size. `etcdctl` and `etcdutl` look for a trailing
+/// checksum only if the file size is such a multiple plus 32.
+pub const LENGTH_BYTES: u64 = 512;
+
+/// A boxed future, for trait methods.
+pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
+
+/// Provides backups from the member's latest checkpoint, or from memory in tests.
+pub trait Source {
+    /// Opens the latest backup. It stays readable even if a newer checkpoint replaces it.
+    ///
+    /// Fails if there is no backup, or too many are open.
+    fn open(&self, format: Format) -> Later<'_, io::Result<Box<dyn Backup>>>;
+}
+
+/// An open backup.
+pub trait Backup {
+    /// A constant, nonzero multiple of [`LENGTH_BYTES`].
+    fn len_bytes(&self) -> u64;
+
+    /// Returns the next chunk, at most one checkpoint block. Empty only at EOF.
+    ///
+    /// Fails if the files are unreadable or corrupt, in which case the client gets no checksum.
+    fn read(&mut self) -> Later<'_, io::Result<Bytes>>;
+}
+
+impl Api {
+    /// Takes a checkpoint and streams it at the client's pace.
+    pub(super) async fn snapshot(
+        &self,
+        caller: &Caller,
+        request: pb::SnapshotRequest,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        self.permit(&self.identify(caller), Store::check_admin)?;
+        let source = self.source.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
+        self.queue.ask_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
+        let format = if request.cored_native { Format::Native } else { Format::Etcd };
+        let mut backup = source.open(format).await.map_err(failed)?;
+        // This reservation closes the connection if the client stalls for minutes. Take it only
+        // now, because opening the backup can take longer than that.
+        let held = caller.memory.hold(1, 0).await?.sends_backup();
+        let mut left_bytes = backup.len_bytes();
+        let mut sha = Sha256::new();
+        while left_bytes > 0 {
+            let mut bytes = backup.read().await.map_err(failed)?;
+            if bytes.is_empty() || bytes.len() as u64 > left_bytes {
+                return Err(failed(io::ErrorKind::UnexpectedEof.into()));
+            }
+            while !bytes.is_empty() {
+                let blob = bytes.split_to(bytes.len().min(BLOB_BYTES));
+                left_bytes -= blob.len() as u64;
+                sha.update(&blob);
+                if !send(responses, left_bytes, blob).await {
+                    return Ok(());
+                }
+                held.taken();
+            }
+        }
+        send(responses, 0, Bytes::copy_from_slice(&sha.finalize())).await;
+        responses.emptied().await;
+        Ok(())
+    }
+}
+
+/// Sends a blob and waits for room in the queue. Returns false if the client has disconnected.
+async fn send(responses: &Responses, remaining_bytes: u64, blob: Bytes) -> bool {
+    let version = ETCD_CLUSTER_VERSION.to_owned();
+    // etcd sends no header either.
+    let response = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
+    responses.push(encode(&response));
+    responses.ready().await
+}
+
+/// Passes the I/O error's text to the client, as etcd does.
+fn failed(error: io::Error) -> Status {
+    Status { code: Code::Unknown, message: error.to_string().into() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,274 @@
+//! Handles writes whose response has too many rows for the engine, which builds responses in memory
+//! within one turn.
+//!
+//! The engine rejects such a request without side effects. We resend it without asking for the
+//! rows. Once it has committed at revision R, the rows are streamed to the client from the history:
+//!
+//! ```text
+//! prev_kv                                          at R − 1, without the keys that earlier operations have deleted
+//! a range that no earlier operation overlaps       at R − 1
+//! a range that no later operation overlaps         at R
+//! ```
+//!
+//! Any other operation sees an intermediate state within R that cannot be read later, so the engine
+//! still returns its rows.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_engine::order::Pin;
+use cored_engine::request::{LongRange, Request};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Permit;
+use cored_store::types::set::KeySet;
+use cored_store::types::{KeyRange, Revision};
+use pb::request_op::Request as Op;
+use pb::response_op::Response as OpResponse;
+
+use super::guard::Who;
+use super::long::Response;
+use super::memory::Held;
+use super::parts::{
+    KVS, PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
+};
+use super::status::Status;
+use super::{Api, encode};
+
+/// Adds the deferred rows to a write's response.
+struct Completion<'a> {
+    api: &'a Api,
+    /// The revisions before and after the write. Equal if it changed nothing.
+    before: Pin,
+    after: Pin,
+    /// Keys written by the operations processed so far.
+    written: KeySet,
+    held: Held,
+}
+
+impl Api {
+    /// Runs an already validated `DeleteRange` with `prev_kv`.
+    pub(super) async fn delete_range_deferred(
+        &self,
+        who: &Who,
+        delete: pb::DeleteRangeRequest,
+        held: Held,
+    ) -> Result<Response, Status> {
+        let permit = self.permit_write(who, &Request::DeleteRange(delete.clone())).await?;
+        let _history = self.pin_history().await?;
+        let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+        let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
+        let (response, held) = self.ask_delete(permit, Request::DeleteRange(delete), held).await?;
+        let mut completion = Completion::new(self, response.header, response.deleted > 0, held);
+        let parts = completion.with_previous(encode(&response), PREV_KVS, &keys).await?;
+        parts.respond(&self.queue, completion.held).await
+    }
+
+    /// Runs an already validated transaction.
+    pub(super) async fn txn_deferred(
+        &self,
+        who: &Who,
+        txn: pb::TxnRequest,
+        held: Held,
+    ) -> Result<Response, Status> {
+        let permit = self.permit_write(who, &Request::Txn(txn.clone())).await?;
+        let mut pins = vec![self.pin_history().await?];
+        let mut sent = txn.clone();
+        for branch in [&mut sent.success, &mut sent.failure] {
+            defer_rows(branch, &mut |at| {
+                self.settings.pins.pin(at).map(|it| pins.push(it)).is_some()
+            });
+        }
+        let (response, held) = self.ask_txn(permit, Request::Txn(sent.clone()), held).await?;
+        let mut completion = Completion::new(self, response.header, has_written(&response), held);
+        let parts = completion.txn(&txn, &sent, response).await?;
+        parts.respond(&self.queue, completion.held).await
+    }
+
+    /// Keeps the current revision and all later ones readable.
+    async fn pin_history(&self) -> Result<Pin, Status> {
+        loop {
+            let revision = self.queue.ask(Permit::MEMBER, Request::Watermark).await?.revision;
+            if let Some(pin) = self.settings.pins.pin(revision) {
+                return Ok(pin);
+            }
+        }
+    }
+}
+
+/// Rewrites a branch's operations to omit the rows that can be read later. We don't know yet which
+/// nested branches will run, so assume all do. `pin` pins an old revision, or returns false if it
+/// is compacted.
+fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> bool) {
+    let mut operations = Vec::new();
+    flatten(branch, &mut operations);
+    let mut written = KeySet::default();
+    let mut is_written_later = Vec::new();
+    for operation in operations.iter().rev() {
+        is_written_later.push(written.overlaps(&keys_of(operation)));
+        if !matches!(operation, Op::RequestRange(_)) {
+            written.add(keys_of(operation));
+        }
+    }
+    let (mut written, mut put_keys) = (KeySet::default(), KeySet::default());
+    for (operation, is_written_later) in
+        operations.into_iter().zip(is_written_later.into_iter().rev())
+    {
+        let keys = keys_of(operation);
+        match operation {
+            Op::RequestRange(range) if range.revision > 0 => {
+                range.count_only |= pin(Revision(range.revision));
+            }
+            Op::RequestRange(range) => {
+                range.count_only |= !is_written_later || !written.overlaps(&keys);
+            }
+            Op::RequestPut(put) => {
+                put.prev_kv = false;
+                put_keys.add(keys.clone());
+                written.add(keys);
+            }
+            Op::RequestDeleteRange(delete) => {
+                delete.prev_kv &= put_keys.overlaps(&keys);
+                written.add(keys);
+            }
+            Op::RequestTxn(_) => unreachable!("nested txns were flattened"),
+        }
+    }
+}
+
+fn flatten<'a>(branch: &'a mut [pb::RequestOp], out: &mut Vec<&'a mut Op>) {
+    for operation in branch.iter_mut().filter_map(|op| op.request.as_mut()) {
+        if let Op::RequestTxn(nested) = operation {
+            flatten(&mut nested.success, out);
+            flatten(&mut nested.failure, out);
+        } else {
+            out.push(operation);
+        }
+    }
+}
+
+fn keys_of(operation: &Op) -> KeyRange {
+    match operation {
+        Op::RequestRange(range) => KeyRange::from_request(&range.key, &range.range_end),
+        Op::RequestPut(put) => KeyRange::single(&put.key),
+        Op::RequestDeleteRange(delete) => KeyRange::from_request(&delete.key, &delete.range_end),
+        Op::RequestTxn(_) => unreachable!("a txn has no key range of its own"),
+    }
+}
+
+fn has_written(response: &pb::TxnResponse) -> bool {
+    response.responses.iter().any(|op| match &op.response {
+        Some(OpResponse::ResponsePut(_)) => true,
+        Some(OpResponse::ResponseDeleteRange(delete)) => delete.deleted > 0,
+        Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
+        Some(OpResponse::ResponseRange(_)) | None => false,
+    })
+}
+
+impl Completion<'_> {
+    /// `header` is the write's response header. The history must have been pinned before the write.
+    fn new(
+        api: &Api,
+        header: Option<pb::ResponseHeader>,
+        has_written: bool,
+        held: Held,
+    ) -> Completion<'_> {
+        let after = Revision(header.map_or(0, |header| header.revision));
+        let before = if has_written { after.prev() } else { after };
+        let [before, after] = [before, after].map(|at| Completion::pin(api, at));
+        Completion { api, before, after, written: KeySet::default(), held }
+    }
+
+    fn pin(api: &Api, at: Revision) -> Pin {
+        api.settings.pins.pin(at).expect("this or an older revision is pinned")
+    }
+
+    /// Builds the response to `original` from the engine's `response` to `sent`.
+    async fn txn(
+        &mut self,
+        original: &pb::TxnRequest,
+        sent: &pb::TxnRequest,
+        mut response: pb::TxnResponse,
+    ) -> Result<Parts, Status> {
+        let responses = std::mem::take(&mut response.responses);
+        let mut parts = Parts::of(encode(&response));
+        let operations = match response.succeeded {
+            true => original.success.iter().zip(&sent.success),
+            false => original.failure.iter().zip(&sent.failure),
+        };
+        for ((original, sent), response) in operations.zip(responses) {
+            let (Some(original), Some(sent), Some(response)) =
+                (&original.request, &sent.request, response.response)
+            else {
+                unreachable!("an empty operation is rejected")
+            };
+            let (variant, response) = Box::pin(self.operation(original, sent, response)).await?;
+            parts.add_operation(variant, response);
+        }
+        Ok(parts)
+    }
+
+    /// Like [`Completion::txn`], for one operation. Also returns its field key in `ResponseOp`.
+    async fn operation(
+        &mut self,
+        original: &Op,
+        sent: &Op,
+        response: OpResponse,
+    ) -> Result<(u8, Parts), Status> {
+        let (variant, rows_key, head) = match (original, sent, response) {
+            (Op::RequestTxn(original), Op::RequestTxn(sent), OpResponse::ResponseTxn(response)) => {
+                return Ok((RESPONSE_TXN, self.txn(original, sent, response).await?));
+            }
+            (Op::RequestRange(range), _, OpResponse::ResponseRange(response)) => {
+                let parts = match original == sent {
+                    true => Parts::of(encode(&response)),
+                    false => self.range(range, &response).await?,
+                };
+                return Ok((RESPONSE_RANGE, parts));
+            }
+            (.., OpResponse::ResponsePut(put)) => (RESPONSE_PUT, KVS, encode(&put)),
+            (.., OpResponse::ResponseDeleteRange(it)) => (RESPONSE_DELETE, PREV_KVS, encode(&it)),
+            _ => unreachable!("response type does not match the operation"),
+        };
+        let keys = keys_of(original);
+        let parts = match original == sent {
+            true => Parts::of(head),
+            false => self.with_previous(head, rows_key, &keys).await?,
+        };
+        self.written.add(keys);
+        Ok((variant, parts))
+    }
+
+    async fn range(
+        &mut self,
+        request: &pb::RangeRequest,
+        counted: &pb::RangeResponse,
+    ) -> Result<Parts, Status> {
+        let keys = KeyRange::from_request(&request.key, &request.range_end);
+        let pin = match request.revision {
+            ..=0 if self.written.overlaps(&keys) => Arc::clone(&self.after),
+            ..=0 => Arc::clone(&self.before),
+            at => Completion::pin(self.api, Revision(at)),
+        };
+        let rows =
+            LongRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };
+        Parts::range(&self.api.queue, counted.header, rows, &mut self.held).await
+    }
+
+    /// Returns `head` followed by the previous versions of `keys`, encoded with field key
+    /// `rows_key`.
+    async fn with_previous(
+        &mut self,
+        head: Bytes,
+        rows_key: u8,
+        keys: &KeyRange,
+    ) -> Result<Parts, Status> {
+        let mut parts = Parts::of(head);
+        for KeyRange { start, end } in self.written.outside(keys) {
+            let (key, range_end) = (start.into(), end.unwrap_or_else(|| vec![0]).into());
+            let request = Arc::new(pb::RangeRequest { key, range_end, ..Default::default() });
+            let rows = LongRange { request, pin: Arc::clone(&self.before), count: None };
+            parts.add_rows(&self.api.queue, rows_key, rows, &mut self.held).await?;
+        }
+        Ok(parts)
+    }
+}

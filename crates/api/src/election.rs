@@ -1,0 +1,229 @@
+//! The Election service. Like the Lock service, it is built on a `key_queue`. The oldest key
+//! belongs to the leader and holds the proclaimed value.
+
+use bytes::Bytes;
+use cored_engine::request::Request;
+use cored_proto::Method;
+use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::{KeyValue, event::EventType};
+use cored_proto::v3electionpb as electionpb;
+use cored_store::auth::{Access, Principal, Store};
+use cored_store::txn::cost;
+use cored_store::types::{LeaseId, Revision};
+use pb::request_op::Request as Op;
+
+use super::key_queue::{KeyQueue, SendOnDrop, created_at, op, read_at};
+use super::status::Status;
+use super::stream::Responses;
+use super::{Api, Caller, decode, encode};
+
+impl Api {
+    pub(super) async fn election(
+        &self,
+        method: &Method,
+        caller: &Caller,
+        request: Bytes,
+    ) -> Result<Bytes, Status> {
+        match method.name {
+            "Campaign" => {
+                let campaign = decode(request)?;
+                self.campaign(caller, campaign).await.map(|response| encode(&response))
+            }
+            "Proclaim" => {
+                let proclaim: electionpb::ProclaimRequest = decode(request)?;
+                self.proclaim(caller, proclaim.leader, proclaim.value)
+                    .await
+                    .map(|header| encode(&electionpb::ProclaimResponse { header: Some(header) }))
+            }
+            "Leader" => {
+                let electionpb::LeaderRequest { name } = decode(request)?;
+                self.leader(caller, &name).await.map(|response| encode(&response))
+            }
+            "Resign" => {
+                let electionpb::ResignRequest { leader } = decode(request)?;
+                self.resign(caller, leader)
+                    .await
+                    .map(|header| encode(&electionpb::ResignResponse { header: Some(header) }))
+            }
+            name => return Err(Status::unimplemented(name)),
+        }
+        .map_err(Status::into_unknown)
+    }
+
+    async fn campaign(
+        &self,
+        caller: &Caller,
+        request: electionpb::CampaignRequest,
+    ) -> Result<electionpb::CampaignResponse, Status> {
+        let electionpb::CampaignRequest { name, lease, value } = request;
+        let lease = self.session(caller, LeaseId(lease)).await?;
+        let keys = KeyQueue::new(&name);
+        let key = keys.key_of(lease);
+        let put = put(&key, &value, lease);
+        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let txn = pb::TxnRequest {
+            compare: vec![created_at(&key, 0)],
+            success: vec![put],
+            failure: vec![op(Op::RequestRange(get))],
+        };
+        let response = self.checked_txn(caller, txn).await?;
+        let header = response.header.unwrap_or_default();
+        let found = read_at(&response, 0).filter(|_| !response.succeeded);
+        let rev = found.map_or(header.revision, |kv| kv.create_revision);
+        let leader = electionpb::LeaderKey { name, key, rev, lease: lease.0 };
+
+        // Resign if the call fails or is cancelled before the candidate is elected.
+        let on_disconnect = SendOnDrop::new(&self.queue, Request::Txn(resignation(&leader)));
+        if found.is_some_and(|kv| kv.value != value) {
+            self.proclaim(caller, Some(leader.clone()), value).await?;
+        }
+        let elected = self.wait_until_first(caller, &keys, &leader.key, Revision(rev)).await?;
+        on_disconnect.cancel();
+        // etcd would elect a candidate whose lease has expired, alongside the next one.
+        elected.ok_or(Status::ELECTION_NOT_LEADER)?;
+        Ok(electionpb::CampaignResponse { header: Some(header), leader: Some(leader) })
+    }
+
+    async fn proclaim(
+        &self,
+        caller: &Caller,
+        leader: Option<electionpb::LeaderKey>,
+        value: Bytes,
+    ) -> Result<pb::ResponseHeader, Status> {
+        let leader = leader.ok_or(Status::ELECTION_LEADER_MISSING)?;
+        let txn = pb::TxnRequest {
+            compare: vec![created_at(&leader.key, leader.rev)],
+            success: vec![put(&leader.key, &value, LeaseId(leader.lease))],
+            failure: Vec::new(),
+        };
+        let response = self.checked_txn(caller, txn).await?;
+        if !response.succeeded {
+            return Err(Status::ELECTION_NOT_LEADER);
+        }
+        Ok(response.header.unwrap_or_default())
+    }
+
+    async fn leader(
+        &self,
+        caller: &Caller,
+        name: &[u8],
+    ) -> Result<electionpb::LeaderResponse, Status> {
+        let (revision, kv) = self.read_one(caller, KeyQueue::new(name).first()).await?;
+        let kv = kv.ok_or(Status::ELECTION_NO_LEADER)?;
+        Ok(electionpb::LeaderResponse { header: Some(self.queue.header(revision.0)), kv: Some(kv) })
+    }
+
+    async fn resign(
+        &self,
+        caller: &Caller,
+        leader: Option<electionpb::LeaderKey>,
+    ) -> Result<pb::ResponseHeader, Status> {
+        let leader = leader.ok_or(Status::ELECTION_LEADER_MISSING)?;
+        // Resigning is not an error if leadership was already lost.
+        let response = self.checked_txn(caller, resignation(&leader)).await?;
+        Ok(response.header.unwrap_or_default())
+    }
+
+    /// Streams the current leader's value and all later values, in order. May miss a short-lived
+    /// leader.
+    pub(super) async fn observe(
+        &self,
+        caller: &Caller,
+        request: electionpb::LeaderRequest,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        let keys = KeyQueue::new(&request.name);
+        let (key, range_end) = keys.range();
+        let may_read =
+            |auth: &Store, by: Option<&Principal>| auth.check(by, Access::Read, &key, &range_end);
+        if self.permit(&self.identify(caller), may_read).is_err() {
+            // Like etcd, close the stream without an error.
+            return Ok(());
+        }
+        loop {
+            let (revision, first) = self.read_one(caller, keys.first()).await?;
+            let (revision, leader) = match first {
+                Some(kv) => (revision, kv),
+                None => match self.first_put(caller, &keys, revision).await? {
+                    Some(kv) => (Revision(kv.mod_revision), kv),
+                    // The history was compacted before we could read it. Start over.
+                    None => continue,
+                },
+            };
+            let key = leader.key.clone();
+            let header = self.queue.header(revision.0);
+            if !tell(caller, responses, header, leader).await? {
+                return Ok(());
+            }
+            let mut changes = self.changes(caller, key, Bytes::new(), revision.next(), false)?;
+            'led: while let Some((header, events)) = changes.next().await? {
+                for event in events {
+                    if event.r#type() == EventType::Delete {
+                        break 'led;
+                    }
+                    let Some(kv) = event.kv else { continue };
+                    if !tell(caller, responses, header, kv).await? {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits for the first candidate. Returns `None` if the history was compacted.
+    async fn first_put(
+        &self,
+        caller: &Caller,
+        keys: &KeyQueue,
+        since: Revision,
+    ) -> Result<Option<KeyValue>, Status> {
+        let (key, range_end) = keys.range();
+        let mut changes = self.changes(caller, key, range_end, since.next(), false)?;
+        while let Some((_, events)) = changes.next().await? {
+            let mut puts = events.into_iter().filter(|event| event.r#type() == EventType::Put);
+            if let Some(kv) = puts.find_map(|event| event.kv) {
+                return Ok(Some(kv));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Sends a response. Returns false if the client has disconnected.
+async fn tell(
+    caller: &Caller,
+    responses: &Responses,
+    header: pb::ResponseHeader,
+    kv: KeyValue,
+) -> Result<bool, Status> {
+    let (header, kv) = (Some(header), Some(kv));
+    let response = encode(&electionpb::LeaderResponse { header, kv });
+    let bytes = response.len();
+    // Small responses need no memory reservation.
+    if cost::written(bytes) == 0 {
+        responses.push(response);
+    } else {
+        let held = caller.memory.hold(bytes, 0).await?.sends(bytes);
+        responses.push(response);
+        responses.emptied().await;
+        drop(held);
+    }
+    Ok(responses.ready().await)
+}
+
+fn resignation(leader: &electionpb::LeaderKey) -> pb::TxnRequest {
+    let delete = pb::DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
+    pb::TxnRequest {
+        compare: vec![created_at(&leader.key, leader.rev)],
+        success: vec![op(Op::RequestDeleteRange(delete))],
+        failure: Vec::new(),
+    }
+}
+
+fn put(key: &Bytes, value: &Bytes, lease: LeaseId) -> pb::RequestOp {
+    let (key, value) = (key.clone(), value.clone());
+    op(Op::RequestPut(pb::PutRequest { key, value, lease: lease.0, ..Default::default() }))
+}
+
+#[cfg(test)]
+mod tests;

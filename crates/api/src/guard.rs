@@ -1,0 +1,232 @@
+//! Identifies a call's user and checks their permissions, reporting errors in etcd's order. The
+//! rules are in [`cored_store::auth`].
+//!
+//! A check is valid for one auth revision, which the request carries as a [`Permit`]. The engine
+//! rejects the request if users or roles change before it is evaluated.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cored_engine::request::Request;
+use cored_store::auth::{Access, Forbidden, Permit, Principal, Refusal, Store};
+use cored_store::txn::Footprint;
+use cored_store::types::LeaseId;
+use futures_lite::future;
+
+use super::status::Status;
+use super::{Api, Caller};
+
+/// How long a request waits for its token to arrive from the member that issued it, which usually
+/// takes a millisecond. Invalid tokens are rejected only after this timeout.
+const TOKEN_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The caller's identity, from its token or certificate.
+#[derive(Clone, Debug)]
+pub(super) enum Who {
+    /// No token or certificate was given, or authentication is disabled.
+    Nobody,
+    /// The token is unknown, expired or forged.
+    Invalid,
+    /// The user may have been deleted since authenticating.
+    User(Principal),
+}
+
+impl Who {
+    /// Fails with [`Status::INVALID_AUTH_TOKEN`], which takes precedence over permission errors.
+    pub(super) fn principal(&self) -> Result<Option<&Principal>, Status> {
+        match self {
+            Who::Nobody => Ok(None),
+            Who::Invalid => Err(Status::INVALID_AUTH_TOKEN),
+            Who::User(principal) => Ok(Some(principal)),
+        }
+    }
+
+    pub(super) fn user(&self) -> Option<&Arc<str>> {
+        match self {
+            Who::Nobody | Who::Invalid => None,
+            Who::User(principal) => Some(&principal.user),
+        }
+    }
+}
+
+impl Api {
+    /// Identifies the caller. A certificate's common name is used only if there is no token, and
+    /// never in the JSON gateway, where in etcd it would be the gateway's own certificate
+    /// (CVE-2018-16886, CVE-2020-15136).
+    pub(super) fn identify(&self, caller: &Caller) -> Who {
+        let auth = self.queue.auth();
+        if !auth.is_enabled() {
+            return Who::Nobody;
+        }
+        match (&caller.token, &caller.common_name) {
+            (Some(token), _) => match self.tokens.principal(token, &auth, self.queue.now_ms()) {
+                Some(principal) => Who::User(principal),
+                None => Who::Invalid,
+            },
+            (None, Some(name)) if !caller.json => {
+                Who::User(Principal { user: Arc::clone(name), revision: auth.revision() })
+            }
+            _ => Who::Nobody,
+        }
+    }
+
+    /// Like [`Api::identify`], for a call's first use of its token. An unknown token may have just
+    /// been issued by another member, so this waits for it to arrive.
+    pub(super) async fn identify_first(&self, caller: &Caller) -> Who {
+        match self.identify(caller) {
+            Who::Invalid if !self.queue.is_alone() => Box::pin(self.identify_later(caller)).await,
+            who => who,
+        }
+    }
+
+    async fn identify_later(&self, caller: &Caller) -> Who {
+        let token = caller.token.as_deref().unwrap_or_default();
+        let Some(arrival) = self.tokens.issuer().arrival(token) else { return Who::Invalid };
+        let timeout = async {
+            (self.settings.sleep)(TOKEN_ARRIVAL_TIMEOUT).await;
+            false
+        };
+        let has_arrived = future::or(arrival, timeout).await;
+        match self.identify(caller) {
+            Who::Invalid if has_arrived => {
+                // This member does not know the token's user yet.
+                drop(self.current().await);
+                self.identify(caller)
+            }
+            who => who,
+        }
+    }
+
+    /// Validates the token, then runs `check` against this core's view of users and roles.
+    pub(super) fn permit(
+        &self,
+        who: &Who,
+        check: impl FnOnce(&Store, Option<&Principal>) -> Result<(), Refusal>,
+    ) -> Result<Permit, Status> {
+        let principal = who.principal()?;
+        let auth = self.queue.auth();
+        check(&auth, principal)?;
+        Ok(auth.permit())
+    }
+
+    /// Like [`Api::permit`], but catches up with the latest users and roles before denying access.
+    /// Another member may have just acknowledged a change.
+    pub(super) async fn permit_newest(
+        &self,
+        who: &Who,
+        check: impl Fn(&Store, Option<&Principal>) -> Result<(), Refusal>,
+    ) -> Result<Permit, Status> {
+        match self.permit(who, &check) {
+            Err(refused) if refused != Status::INVALID_AUTH_TOKEN && !self.queue.is_alone() => {
+                Box::pin(self.permit_later(who, check, refused)).await
+            }
+            permitted => permitted,
+        }
+    }
+
+    async fn permit_later(
+        &self,
+        who: &Who,
+        check: impl Fn(&Store, Option<&Principal>) -> Result<(), Refusal>,
+        refused: Status,
+    ) -> Result<Permit, Status> {
+        let known = self.queue.auth().permit();
+        drop(self.current().await);
+        let auth = self.queue.auth();
+        match who {
+            _ if auth.permit() == known => Err(refused),
+            // Treat the user as if identified at the current auth revision.
+            Who::User(Principal { user, revision }) if auth.honours(user, *revision) => {
+                let (user, revision) = (Arc::clone(user), auth.revision());
+                self.permit(&Who::User(Principal { user, revision }), check)
+            }
+            who => self.permit(who, check),
+        }
+    }
+
+    /// Authorizes a put, delete or transaction, including the keys attached to its leases. If an
+    /// alarm would also reject the request, the alarm takes precedence.
+    pub(super) async fn permit_write(
+        &self,
+        who: &Who,
+        request: &Request,
+    ) -> Result<Permit, Status> {
+        let check = |auth: &Store, by: Option<&Principal>| match request {
+            Request::Put(put) => auth.check_put(by, put),
+            Request::DeleteRange(delete) => auth.check_delete(by, delete),
+            Request::Txn(txn) => auth.check_txn(by, txn),
+            other => unreachable!("{other:?} is not a write"),
+        };
+        let permitted = self.permit_newest(who, check).await;
+        match permitted {
+            Ok(permit) if matches!(who, Who::Nobody) || !may_attach_lease(request) => Ok(permit),
+            permitted => Box::pin(self.permit_leases(who, request, permitted)).await,
+        }
+    }
+
+    /// The slow path of [`Api::permit_write`]. A user who attaches a key to a lease can also revoke
+    /// the lease, deleting all its keys, so they need write access to all of them.
+    async fn permit_leases(
+        &self,
+        who: &Who,
+        request: &Request,
+        permitted: Result<Permit, Status>,
+    ) -> Result<Permit, Status> {
+        let leases = match request {
+            Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
+            Request::Txn(txn) => Footprint::of(txn).leases,
+            _ => Vec::new(),
+        };
+        let permitted = match permitted {
+            Ok(permit) if !leases.is_empty() => {
+                self.check_lease_keys(who, Access::Write, Some(leases)).await.map(|_| permit)
+            }
+            permitted => permitted,
+        };
+        match permitted {
+            Err(status) if status != Status::INVALID_AUTH_TOKEN => {
+                let refused = self.alarms().await?.refuse(request);
+                Err(refused.map_or(status, Status::from))
+            }
+            permitted => permitted,
+        }
+    }
+
+    /// Checks that the caller has `access` to all keys of `leases` (of all leases if `None`).
+    ///
+    /// Fails with [`Status::PERMISSION_DENIED`] if not. Other permission errors are reported only
+    /// if the leases have keys.
+    pub(super) async fn check_lease_keys(
+        &self,
+        who: &Who,
+        access: Access,
+        leases: Option<Vec<LeaseId>>,
+    ) -> Result<(Permit, Arc<Forbidden>), Status> {
+        let (permit, forbidden) = self.forbidden(who, access)?;
+        if !forbidden.ranges.is_empty() {
+            let forbidden = Arc::clone(&forbidden);
+            self.done(permit, Request::CheckLeaseKeys { leases, forbidden }).await?;
+            self.queue.auth().admit(permit)?;
+        }
+        Ok((permit, forbidden))
+    }
+
+    /// Returns the key ranges to which the caller does not have `access`.
+    pub(super) fn forbidden(
+        &self,
+        who: &Who,
+        access: Access,
+    ) -> Result<(Permit, Arc<Forbidden>), Status> {
+        let principal = who.principal()?;
+        let auth = self.queue.auth();
+        Ok((auth.permit(), Arc::new(auth.forbidden(principal, access))))
+    }
+}
+
+/// Whether a request may attach keys to leases.
+fn may_attach_lease(request: &Request) -> bool {
+    match request {
+        Request::Put(put) => put.lease != 0,
+        _ => matches!(request, Request::Txn(_)),
+    }
+}

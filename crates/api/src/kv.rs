@@ -1,0 +1,327 @@
+//! The KV service. Put and Range are the hot path, so they do the minimum: decode, validate, call
+//! the engine, and encode the response into an exactly sized buffer. The engine returns a range's
+//! rows already encoded.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use cored_engine::request::validate;
+use cored_engine::request::{Answer, RangeReply, ReadLimits, Reply, Request};
+use cored_proto::Method;
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{Permit, Store};
+use cored_store::txn::cost;
+use cored_store::types::Revision;
+use prost::Message;
+use prost::encoding::{WireType, encode_varint, encoded_len_varint};
+
+use super::guard::Who;
+use super::long::{Measured, Response, Rows};
+use super::memory::{Account, Held};
+use super::read_txn::is_read_here;
+use super::status::Status;
+use super::stream::Responses;
+use super::{Api, Caller, check, decode, encode};
+
+/// For rows of at least this size, the header is appended to them instead of prepended, to avoid a
+/// copy that would dominate the cost of a large response. Protobuf allows any field order.
+const APPEND_BYTES: usize = 16 << 10;
+
+/// Protobuf field keys: field number and wire type in one byte.
+const HEADER: u8 = 1 << 3 | WireType::LengthDelimited as u8;
+const MORE: u8 = 3 << 3 | WireType::Varint as u8;
+const COUNT: u8 = 4 << 3 | WireType::Varint as u8;
+const RANGE_RESPONSE: u8 = 1 << 3 | WireType::LengthDelimited as u8;
+
+impl Api {
+    pub(super) async fn put(
+        &self,
+        who: Who,
+        memory: &Account,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        let len_bytes = request.len();
+        let put: pb::PutRequest = decode(request)?;
+        if !self.has_space(cost::put(&put)) {
+            // Boxed to keep the put future small.
+            return Err(Box::pin(self.out_of_space(&who, Request::Put(put), len_bytes)).await);
+        }
+        validate::put(&put)?;
+        // An invalid token takes precedence over an oversized request.
+        who.principal()?;
+        check::size(len_bytes, self.settings.max_request_bytes)?;
+        let bytes = cost::put_answer(&put) + cost::written(len_bytes);
+        let held = memory.hold(bytes, len_bytes).await?;
+        let put = Request::Put(put);
+        let permit = self.permit_write(&who, &put).await?;
+        drop(who);
+        let (answer, held) = self.queue.ask_for(permit, put, held).await?;
+        let Answer { revision, reply: Reply::Put(mut response) } = answer else {
+            unreachable!("expected Reply::Put")
+        };
+        response.header = Some(self.queue.header(revision.0));
+        Ok(Response::whole(encode(&response), held))
+    }
+
+    pub(super) async fn range(
+        &self,
+        who: Who,
+        memory: &Account,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        let len_bytes = request.len();
+        let range: pb::RangeRequest = decode(request)?;
+        validate::range(&range)?;
+        let held = memory.hold(ReadLimits::of(&range).bytes, len_bytes).await?;
+        let permit = self.permit_newest(&who, |auth, by| auth.check_range(by, &range)).await?;
+        drop(who);
+        let (answer, held) = self.queue.ask_for(permit, Request::Range(range), held).await?;
+        let header = Some(self.queue.header(answer.revision.0));
+        match answer.reply {
+            Reply::Range(reply) => Ok(Response::whole(range_response(header, reply), held)),
+            Reply::LongRange(range) => {
+                drop(held);
+                let head = move |reply| range_response(header, reply);
+                Box::pin(async { Rows::new(&self.queue, range, memory).await?.respond(head).await })
+                    .await
+            }
+            other => unreachable!("unexpected reply to a range: {other:?}"),
+        }
+    }
+
+    /// Serves the less frequent KV methods.
+    pub(super) async fn kv(
+        &self,
+        method: &Method,
+        caller: &Caller,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        let memory = &caller.memory;
+        let len_bytes = request.len();
+        let who = self.identify(caller);
+        match method.name {
+            "DeleteRange" => {
+                let delete: pb::DeleteRangeRequest = decode(request.clone())?;
+                validate::delete_range(&delete)?;
+                // An invalid token takes precedence over an oversized request.
+                who.principal()?;
+                check::size(len_bytes, self.settings.max_request_bytes)?;
+                let bytes = cost::delete_answer(&delete) + cost::written(len_bytes);
+                let held = memory.hold(bytes, len_bytes).await?;
+                match self.delete_range(&who, delete, held).await {
+                    Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
+                    Err(status) if status == Status::RESPONSE_TOO_LARGE => {
+                        let held =
+                            memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                        Box::pin(self.delete_range_deferred(&who, decode(request)?, held)).await
+                    }
+                    Err(status) => Err(status),
+                }
+            }
+            "Txn" => {
+                check::encoded_txn(&request, self.settings.max_txn_ops)?;
+                let txn: pb::TxnRequest = decode(request.clone())?;
+                if !self.has_space(cost::txn(&txn)) {
+                    return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
+                }
+                validate::txn(&txn, self.settings.max_txn_ops)?;
+                // An invalid token takes precedence over an oversized request.
+                who.principal()?;
+                if !cost::only_reads(&txn) {
+                    check::size(len_bytes, self.settings.max_request_bytes)?;
+                }
+                let bytes = cost::txn_answer(&txn);
+                if is_read_here(&txn) {
+                    let held = memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                    let permit =
+                        self.permit_newest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
+                    return Box::pin(self.read_txn(permit, &txn, held)).await;
+                }
+                let bytes = bytes + cost::written(len_bytes);
+                match self.txn(&who, txn, memory.hold(bytes, len_bytes).await?).await {
+                    Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
+                    Err(status) if status == Status::RESPONSE_TOO_LARGE => {
+                        let held =
+                            memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                        Box::pin(self.txn_deferred(&who, decode(request)?, held)).await
+                    }
+                    Err(status) => Err(status),
+                }
+            }
+            "Compact" => {
+                let compact: pb::CompactionRequest = decode(request)?;
+                self.permit(&who, Store::check_admin)?;
+                let (revision, physical) = (compact.revision, compact.physical);
+                let compact = Request::Compact { revision, physical };
+                let header = Some(self.done(Permit::MEMBER, compact).await?);
+                Ok(encode(&pb::CompactionResponse { header }).into())
+            }
+            name => Err(Status::unimplemented(name)),
+        }
+    }
+
+    /// Streams a range in chunks that merge into the response of [`Api::range`]. The last chunk
+    /// carries the header, `more` and `count`.
+    pub(super) async fn range_stream(
+        &self,
+        caller: &Caller,
+        range: pb::RangeRequest,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        check::range_stream(&range)?;
+        let memory = &caller.memory;
+        let held = memory.hold(ReadLimits::of(&range).bytes, range.encoded_len()).await?;
+        let who = self.identify(caller);
+        let permit = self.permit_newest(&who, |auth, by| auth.check_range(by, &range)).await?;
+        let (answer, held) = self.queue.ask_for(permit, Request::Range(range), held).await?;
+        let header = Some(self.queue.header(answer.revision.0));
+        let (last, held) = match answer.reply {
+            Reply::Range(reply) => {
+                let held = held.sends(reply.kvs.len());
+                (reply, held)
+            }
+            Reply::LongRange(range) => {
+                drop(held);
+                let mut rows = Rows::new(&self.queue, range, memory).await?;
+                let Measured { count, more, .. } = rows.measure(false).await?;
+                while let Some(kvs) = rows.next().await? {
+                    responses.push(stream_response(kvs));
+                    if !responses.ready().await {
+                        return Ok(());
+                    }
+                }
+                (RangeReply { kvs: BytesMut::new(), more, count }, rows.into_held())
+            }
+            other => unreachable!("unexpected reply to a range: {other:?}"),
+        };
+        responses.push(stream_response(range_response(header, last)));
+        // Keep the memory reserved until the client has received most of the response.
+        responses.emptied().await;
+        drop(held);
+        Ok(())
+    }
+
+    /// Reads an already validated range that is small enough to buffer.
+    pub(super) async fn ask_range(
+        &self,
+        permit: Permit,
+        range: pb::RangeRequest,
+    ) -> Result<(Revision, RangeReply), Status> {
+        let answer = self.queue.ask(permit, Request::Range(range)).await?;
+        let reply = match answer.reply {
+            Reply::Range(reply) => reply,
+            Reply::LongRange(range) => {
+                let mut rows = Rows::with(&self.queue, range, Held::default());
+                let Measured { count, more, .. } = rows.measure(false).await?;
+                let mut kvs = BytesMut::new();
+                while let Some(piece) = rows.next().await? {
+                    kvs.extend_from_slice(&piece);
+                }
+                RangeReply { kvs, more, count }
+            }
+            other => unreachable!("unexpected reply to a range: {other:?}"),
+        };
+        Ok((answer.revision, reply))
+    }
+
+    /// Runs an already validated delete. Returns the memory reservation with the response.
+    pub(super) async fn delete_range(
+        &self,
+        who: &Who,
+        delete: pb::DeleteRangeRequest,
+        held: Held,
+    ) -> Result<(pb::DeleteRangeResponse, Held), Status> {
+        let delete = Request::DeleteRange(delete);
+        let permit = self.permit_write(who, &delete).await?;
+        self.ask_delete(permit, delete, held).await
+    }
+
+    pub(super) async fn ask_delete(
+        &self,
+        permit: Permit,
+        delete: Request,
+        held: Held,
+    ) -> Result<(pb::DeleteRangeResponse, Held), Status> {
+        let (answer, held) = self.queue.ask_for(permit, delete, held).await?;
+        let Answer { revision, reply: Reply::DeleteRange(mut response) } = answer else {
+            unreachable!("expected Reply::DeleteRange")
+        };
+        response.header = Some(self.queue.header(revision.0));
+        Ok((response, held))
+    }
+
+    /// Runs an already validated transaction. Returns the memory reservation with the response.
+    pub(super) async fn txn(
+        &self,
+        who: &Who,
+        txn: pb::TxnRequest,
+        held: Held,
+    ) -> Result<(pb::TxnResponse, Held), Status> {
+        let txn = Request::Txn(txn);
+        let permit = self.permit_write(who, &txn).await?;
+        self.ask_txn(permit, txn, held).await
+    }
+
+    pub(super) async fn ask_txn(
+        &self,
+        permit: Permit,
+        txn: Request,
+        held: Held,
+    ) -> Result<(pb::TxnResponse, Held), Status> {
+        let (answer, held) = self.queue.ask_for(permit, txn, held).await?;
+        let Answer { revision, reply: Reply::Txn(mut response) } = answer else {
+            unreachable!("expected Reply::Txn")
+        };
+        response.header = Some(self.queue.header(revision.0));
+        Ok((response, held))
+    }
+}
+
+/// Encodes a `RangeResponse`.
+pub(super) fn range_response(header: Option<pb::ResponseHeader>, reply: RangeReply) -> Bytes {
+    let header_len = header.map_or(0, |header| {
+        let len = header.encoded_len();
+        1 + encoded_len_varint(len as u64) + len
+    });
+    let more_len = if reply.more { 2 } else { 0 };
+    let count = reply.count as u64;
+    let count_len = if count == 0 { 0 } else { 1 + encoded_len_varint(count) };
+    let overhead = header_len + more_len + count_len;
+    let mut buffer = if reply.kvs.len() >= APPEND_BYTES {
+        let mut buffer = reply.kvs;
+        buffer.reserve(overhead);
+        put_header(&mut buffer, header);
+        buffer
+    } else {
+        let mut buffer = BytesMut::with_capacity(overhead + reply.kvs.len());
+        put_header(&mut buffer, header);
+        buffer.extend_from_slice(&reply.kvs);
+        buffer
+    };
+    if reply.more {
+        buffer.extend_from_slice(&[MORE, 1]);
+    }
+    if count != 0 {
+        buffer.put_u8(COUNT);
+        encode_varint(count, &mut buffer);
+    }
+    buffer.freeze()
+}
+
+fn put_header(buffer: &mut BytesMut, header: Option<pb::ResponseHeader>) {
+    if let Some(header) = header {
+        buffer.put_u8(HEADER);
+        header.encode_length_delimited(buffer).expect("a BytesMut grows");
+    }
+}
+
+/// Wraps `piece` in a `RangeStreamResponse`.
+fn stream_response(piece: Bytes) -> Bytes {
+    let len = piece.len();
+    let mut buffer = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + len);
+    buffer.put_u8(RANGE_RESPONSE);
+    encode_varint(len as u64, &mut buffer);
+    buffer.extend_from_slice(&piece);
+    buffer.freeze()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,183 @@
+//! The Lease service. It generates an ID if the client supplies none; the engine does the rest.
+
+use bytes::Bytes;
+use cored_engine::request::{Answer, Reply, Request};
+use cored_proto::Method;
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{Access, Store};
+use cored_store::txn::cost;
+use cored_store::types::LeaseId;
+
+use super::status::Status;
+use super::stream::{Requests, Responses};
+use super::{Api, Caller, check, decode, decode_streamed, encode};
+
+/// Maximum leases renewed per engine request. A full batch takes about half a millisecond.
+const KEEP_ALIVE_BATCH_MAX: usize = 500;
+
+impl Api {
+    pub(super) async fn lease(
+        &self,
+        method: &Method,
+        caller: &Caller,
+        request: Bytes,
+    ) -> Result<Bytes, Status> {
+        match method.name {
+            "LeaseGrant" => {
+                let grant: pb::LeaseGrantRequest = decode(request)?;
+                Ok(encode(&self.grant(caller, LeaseId(grant.id), grant.ttl).await?))
+            }
+            "LeaseRevoke" => {
+                let revoke: pb::LeaseRevokeRequest = decode(request)?;
+                let id = LeaseId(revoke.id);
+                let who = self.identify(caller);
+                self.permit(&who, Store::check_known)?;
+                // Check before the revocation starts, so that a rejected one leaves the lease
+                // untouched.
+                let (permit, forbidden) =
+                    self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
+                let header = self.done(permit, Request::LeaseRevoke { id, forbidden }).await?;
+                let header = Some(header);
+                Ok(encode(&pb::LeaseRevokeResponse { header }))
+            }
+            "LeaseTimeToLive" => {
+                let query: pb::LeaseTimeToLiveRequest = decode(request)?;
+                let id = LeaseId(query.id);
+                let who = self.identify(caller);
+                self.permit(&who, Store::check_known)?;
+                let (permit, forbidden) = self.forbidden(&who, Access::Read)?;
+                let ask = Request::LeaseTimeToLive { id, keys: query.keys };
+                let Answer { revision, reply: Reply::TimeToLive { ttl_s, granted_s, keys } } =
+                    self.queue.ask(permit, ask).await?
+                else {
+                    unreachable!("expected Reply::TimeToLive")
+                };
+                if !keys.is_empty() {
+                    forbidden.check(&keys)?;
+                    self.queue.auth().admit(permit)?;
+                }
+                Ok(encode(&pb::LeaseTimeToLiveResponse {
+                    header: Some(self.queue.header(revision.0)),
+                    id: id.0,
+                    ttl: ttl_s,
+                    granted_ttl: granted_s,
+                    keys,
+                }))
+            }
+            "LeaseLeases" => {
+                let pb::LeaseLeasesRequest {} = decode(request)?;
+                let who = self.identify(caller);
+                self.permit(&who, Store::check_known)?;
+                let (permit, _) = self.check_lease_keys(&who, Access::Read, None).await?;
+                let Answer { revision, reply: Reply::Leases(ids) } =
+                    self.queue.ask(permit, Request::LeaseLeases).await?
+                else {
+                    unreachable!("expected Reply::Leases")
+                };
+                Ok(encode(&pb::LeaseLeasesResponse {
+                    header: Some(self.queue.header(revision.0)),
+                    leases: ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
+                }))
+            }
+            name => Err(Status::unimplemented(name)),
+        }
+    }
+
+    /// Renews leases and responds in request order. Requests that arrive together are batched. An
+    /// unknown lease gets a TTL of 0, and the stream stays open.
+    pub(super) async fn lease_keep_alive(
+        &self,
+        caller: &Caller,
+        requests: &mut Requests,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        loop {
+            let messages = requests.next_some(KEEP_ALIVE_BATCH_MAX).await?;
+            if messages.is_empty() {
+                return Ok(());
+            }
+            let mut ids = Vec::with_capacity(messages.len());
+            let mut end = Ok(());
+            for message in messages {
+                match decode_streamed::<pb::LeaseKeepAliveRequest>(message) {
+                    Ok(keep) => ids.push(LeaseId(keep.id)),
+                    Err(status) => {
+                        end = Err(status);
+                        break;
+                    }
+                }
+            }
+            if let Err(refused) = self.renew(caller, &ids, responses).await {
+                if ids.len() == 1 {
+                    return Err(refused);
+                }
+                // One rejected lease must not prevent the others from being renewed.
+                for id in ids {
+                    self.renew(caller, &[id], responses).await?;
+                }
+            }
+            end?;
+            responses.ready().await;
+        }
+    }
+
+    async fn renew(
+        &self,
+        caller: &Caller,
+        ids: &[LeaseId],
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        let who = self.identify(caller);
+        self.permit(&who, Store::check_known)?;
+        let (permit, _) = self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
+        let ask = Request::LeaseKeepAlive { ids: ids.to_vec() };
+        let Answer { revision, reply: Reply::Ttls(ttls_s) } = self.queue.ask(permit, ask).await?
+        else {
+            unreachable!("expected Reply::Ttls")
+        };
+        for (id, ttl) in ids.iter().zip(ttls_s) {
+            let header = Some(self.queue.header(revision.0));
+            responses.push(encode(&pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
+        }
+        Ok(())
+    }
+
+    /// Grants a lease, raising its TTL to the minimum and generating an ID if the caller gave none.
+    pub(super) async fn grant(
+        &self,
+        caller: &Caller,
+        wanted: LeaseId,
+        ttl_s: i64,
+    ) -> Result<pb::LeaseGrantResponse, Status> {
+        let permit = self.permit(&self.identify(caller), Store::check_known);
+        if !self.has_space(cost::LEASE_BYTES) {
+            if permit.is_ok() {
+                self.raise_no_space().await;
+            }
+            return Err(Status::NO_SPACE);
+        }
+        let permit = permit?;
+        let ttl_s = match check::lease_ttl_s(ttl_s, self.settings.min_lease_ttl_s) {
+            Ok(ttl_s) => ttl_s,
+            // etcd checks the alarms before the TTL.
+            Err(status) => {
+                let refused =
+                    self.alarms().await?.refuse(&Request::LeaseGrant { id: wanted, ttl_s });
+                return Err(refused.map_or(status, Status::from));
+            }
+        };
+        let id = if wanted.is_some() { wanted } else { generated() };
+        let answer = self.queue.ask(permit, Request::LeaseGrant { id, ttl_s }).await?;
+        let Answer { revision, reply: Reply::Ttl(ttl) } = answer else {
+            unreachable!("expected Reply::Ttl")
+        };
+        let header = Some(self.queue.header(revision.0));
+        Ok(pb::LeaseGrantResponse { header, id: id.0, ttl, error: String::new() })
+    }
+}
+
+/// Returns a random positive ID. With 63 bits, collisions are negligible.
+fn generated() -> LeaseId {
+    let number = getrandom::u64().expect("the OS random source works");
+    LeaseId((number >> 1).max(1).cast_signed())
+}

@@ -1,0 +1,538 @@
+//! Connects a core's client tasks to its engine. A task pushes a request onto the [`RequestQueue`]
+//! and waits. Once per turn, the drive loop takes all queued requests and delivers replies, waking
+//! the tasks. Each core has its own queue, which no other thread touches.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::{HashMap, VecDeque};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
+
+use bytes::Bytes;
+use cored_engine::request::{Answer, Error, Request, RequestId};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{Login, Permit, Principal, Store};
+use cored_store::format_version::ClusterVersion;
+use cored_store::types::Revision;
+use cored_store::watch::{StreamId, WatchInput};
+
+use super::memory::Held;
+
+/// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
+pub const IN_FLIGHT_MAX: usize = 50_000;
+
+/// The IDs that go into response headers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Identity {
+    pub cluster_id: u64,
+    pub member_id: u64,
+}
+
+/// Everything that clients have queued since the last turn.
+#[derive(Debug, Default)]
+pub struct Inbox {
+    /// New requests, in order.
+    pub requests: Vec<(RequestId, Request)>,
+    /// Watch stream inputs, in order.
+    pub watch: Vec<(StreamId, WatchInput)>,
+    /// Requests whose client has disconnected or cancelled the call.
+    pub abandoned: Vec<RequestId>,
+    /// Newly issued tokens to broadcast to the other members.
+    pub logins: Vec<Login>,
+}
+
+impl Inbox {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        let Inbox { requests, watch, abandoned, logins } = self;
+        requests.is_empty() && watch.is_empty() && abandoned.is_empty() && logins.is_empty()
+    }
+}
+
+/// Identifies an engine request, so that a slow call's latency can be broken down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Asked {
+    /// Its [`RequestId::number`].
+    pub number: u64,
+    /// The reply's revision, or `None` if there is no successful reply yet.
+    pub revision: Option<Revision>,
+}
+
+/// An in-flight request, or one whose task has not read the reply yet.
+#[derive(Debug)]
+struct Slot {
+    state: State,
+    /// Memory for the response. It stays reserved until the engine replies, even if the caller is
+    /// gone. Otherwise clients could exhaust memory by sending requests and disconnecting.
+    held: Held,
+}
+
+#[derive(Debug)]
+enum State {
+    Waiting(Option<Waker>),
+    Answered(Result<Answer, Error>),
+    /// The caller dropped its future.
+    Abandoned,
+}
+
+#[derive(Debug, Default)]
+struct ResponseQueue {
+    responses: VecDeque<Bytes>,
+    waker: Option<Waker>,
+}
+
+/// The future returned by [`RequestQueue::followed`].
+#[derive(Debug)]
+pub struct TakeoverFuture<'a> {
+    queue: &'a RequestQueue,
+    number: u64,
+}
+
+impl Future for TakeoverFuture<'_> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.queue.follows() {
+            return Poll::Ready(());
+        }
+        self.queue.passed_on.borrow_mut().insert(self.number, cx.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for TakeoverFuture<'_> {
+    fn drop(&mut self) {
+        self.queue.passed_on.borrow_mut().remove(&self.number);
+    }
+}
+
+/// See the [module documentation](self).
+#[derive(Debug)]
+pub struct RequestQueue {
+    identity: Identity,
+    term: Cell<u64>,
+    now_ms: Cell<u64>,
+    turn_ended: Cell<Option<Instant>>,
+    asked: Cell<Option<Asked>>,
+    is_alone: Cell<bool>,
+    /// Users and roles, as seen by this core's engine.
+    auth: RefCell<Arc<Store>>,
+    version: Cell<ClusterVersion>,
+    /// Whether this cluster is a standby, and the wakers of calls waiting for the takeover.
+    follows: Cell<bool>,
+    passed_on: RefCell<HashMap<u64, Waker>>,
+    next: Cell<u64>,
+    inbox: RefCell<Inbox>,
+    drive: RefCell<Option<Waker>>,
+    slots: RefCell<foldhash::HashMap<RequestId, Slot>>,
+    streams: RefCell<HashMap<StreamId, ResponseQueue>>,
+    /// Whether this core can serve clients. Until then, watch streams do not read requests.
+    is_open: Cell<bool>,
+    /// Set on shutdown. All later requests fail with this error.
+    closed: Cell<Option<Error>>,
+}
+
+impl RequestQueue {
+    #[must_use]
+    pub fn new(identity: Identity) -> Rc<RequestQueue> {
+        Rc::new(RequestQueue {
+            identity,
+            term: Cell::new(0),
+            now_ms: Cell::new(0),
+            turn_ended: Cell::new(None),
+            asked: Cell::new(None),
+            is_alone: Cell::new(true),
+            auth: RefCell::default(),
+            version: Cell::default(),
+            follows: Cell::new(false),
+            passed_on: RefCell::default(),
+            next: Cell::new(1),
+            inbox: RefCell::default(),
+            drive: RefCell::default(),
+            slots: RefCell::default(),
+            streams: RefCell::default(),
+            is_open: Cell::new(false),
+            closed: Cell::new(None),
+        })
+    }
+
+    #[must_use]
+    pub fn header(&self, revision: i64) -> pb::ResponseHeader {
+        pb::ResponseHeader {
+            cluster_id: self.identity.cluster_id,
+            member_id: self.identity.member_id,
+            revision,
+            raft_term: self.term.get(),
+        }
+    }
+
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    /// Like [`RequestQueue::auth`], but returns an owned snapshot.
+    #[must_use]
+    pub fn users(&self) -> Arc<Store> {
+        Arc::clone(&self.auth.borrow())
+    }
+
+    /// Borrows the current users and roles.
+    pub fn auth(&self) -> Ref<'_, Store> {
+        Ref::map(self.auth.borrow(), |auth| &**auth)
+    }
+
+    /// The cluster version, as seen by this core's engine.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        self.version.get()
+    }
+
+    /// Monotonic time in milliseconds. May be up to 100 ms stale.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms.get()
+    }
+
+    /// Whether this has been the only member ever since it started.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.is_alone.get()
+    }
+
+    /// Sends a request to the engine and waits for the reply. Dropping the future abandons the
+    /// request, but it may still be executed.
+    ///
+    /// Fails with [`Error::TooManyRequests`] if [`IN_FLIGHT_MAX`] requests are already in flight.
+    pub async fn ask(&self, permit: Permit, request: Request) -> Result<Answer, Error> {
+        self.ask_for(permit, request, Held::default()).await.map(|(answer, _)| answer)
+    }
+
+    /// Like [`RequestQueue::ask`], but retries after a leader change. Only for requests that have
+    /// no side effects and need no leader.
+    pub async fn ask_any_leader(&self, permit: Permit, request: Request) -> Result<Answer, Error> {
+        loop {
+            match self.ask(permit, request.clone()).await {
+                Err(Error::LeaderChanged) => {}
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Like [`RequestQueue::ask`], but keeps `held` until the engine replies, then returns it.
+    pub async fn ask_for(
+        &self,
+        permit: Permit,
+        request: Request,
+        held: Held,
+    ) -> Result<(Answer, Held), Error> {
+        if let Some(error) = self.closed.get() {
+            return Err(error);
+        }
+        if self.slots.borrow().len() >= IN_FLIGHT_MAX {
+            return Err(Error::TooManyRequests);
+        }
+        let id = RequestId { number: self.number(), permit };
+        // A slice's timing says nothing about the large range it belongs to.
+        let is_slice = matches!(request, Request::Slice(_));
+        if !is_slice {
+            self.asked.set(Some(Asked { number: id.number, revision: None }));
+        }
+        self.slots.borrow_mut().insert(id, Slot { state: State::Waiting(None), held });
+        self.push(|inbox| inbox.requests.push((id, request)));
+        let _abandon = AbandonGuard { queue: self, id };
+        poll_fn(|cx| {
+            let mut slots = self.slots.borrow_mut();
+            let slot = slots.get_mut(&id).expect("a slot stays until it is read or abandoned");
+            if let State::Waiting(waker) = &mut slot.state {
+                *waker = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            let Some(Slot { state: State::Answered(answer), held }) = slots.remove(&id) else {
+                unreachable!("the caller polls, so the request is not abandoned")
+            };
+            if !is_slice {
+                let revision = answer.as_ref().ok().map(|answer| answer.revision);
+                self.asked.set(Some(Asked { number: id.number, revision }));
+            }
+            Poll::Ready(answer.map(|answer| (answer, held)))
+        })
+        .await
+    }
+
+    /// Sends a request without waiting for the reply. Used to clean up after a disconnected caller.
+    pub fn tell(&self, request: Request) {
+        if self.closed.get().is_none() {
+            let id = RequestId::of_member(self.number());
+            self.push(|inbox| inbox.requests.push((id, request)));
+        }
+    }
+
+    /// Opens a watch stream for the connection with this [ID](super::memory::Account::number).
+    pub fn watch(self: &Rc<RequestQueue>, client: u64) -> WatchStream {
+        let id = StreamId(self.number());
+        self.streams.borrow_mut().insert(id, ResponseQueue::default());
+        self.push(|inbox| inbox.watch.push((id, WatchInput::Open { client })));
+        WatchStream { queue: Rc::clone(self), id }
+    }
+
+    /// For the drive loop: ready if anything is queued. Otherwise registers `waker`.
+    pub fn poll_arrived(&self, waker: &Waker) -> Poll<()> {
+        if !self.inbox.borrow().is_empty() {
+            return Poll::Ready(());
+        }
+        *self.drive.borrow_mut() = Some(waker.clone());
+        Poll::Pending
+    }
+
+    /// For the drive loop: drains the queue.
+    #[must_use]
+    pub fn take(&self) -> Inbox {
+        self.inbox.take()
+    }
+
+    /// Broadcasts a newly issued token to the other members.
+    pub fn announce(&self, login: Login) {
+        self.push(|inbox| inbox.logins.push(login));
+    }
+
+    /// For the drive loop: delivers a reply, if the caller is still waiting.
+    pub fn deliver(&self, id: RequestId, answer: Result<Answer, Error>) {
+        let mut slots = self.slots.borrow_mut();
+        let Some(slot) = slots.get_mut(&id) else { return };
+        match &mut slot.state {
+            State::Waiting(waker) => {
+                let waker = waker.take();
+                slot.state = State::Answered(answer);
+                waker.into_iter().for_each(Waker::wake);
+            }
+            // The first reply wins.
+            State::Answered(_) => {}
+            State::Abandoned => drop(slots.remove(&id)),
+        }
+    }
+
+    /// For the drive loop: fails all in-flight requests up to and including `upto`.
+    pub fn fail(&self, upto: RequestId, error: Error) {
+        let mut waiting: Vec<RequestId> = self.slots.borrow().keys().copied().collect();
+        waiting.retain(|id| *id <= upto);
+        waiting.into_iter().for_each(|id| self.deliver(id, Err(error)));
+    }
+
+    /// For the drive loop: queues an encoded `WatchResponse` for a stream.
+    pub fn deliver_watch(&self, id: StreamId, response: Bytes) {
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
+            queue.responses.push_back(response);
+            if let Some(waker) = queue.waker.take() {
+                waker.wake();
+            }
+        }
+    }
+
+    /// For the drive loop: records when the latest turn finished and its replies became ready.
+    pub fn set_turn_ended(&self, at: Instant) {
+        self.turn_ended.set(Some(at));
+    }
+
+    /// When the latest turn finished.
+    #[must_use]
+    pub fn turn_ended(&self) -> Option<Instant> {
+        self.turn_ended.get()
+    }
+
+    /// Takes the engine request most recently sent or completed. Calling this after each poll of a
+    /// call reveals which request belongs to that call.
+    pub fn take_asked(&self) -> Option<Asked> {
+        self.asked.take()
+    }
+
+    /// For the drive loop: updates [`RequestQueue::now_ms`], once per turn.
+    pub fn set_now(&self, now_ms: u64) {
+        self.now_ms.set(now_ms);
+    }
+
+    /// For the drive loop: sets [`RequestQueue::is_alone`].
+    pub fn set_alone(&self, is_alone: bool) {
+        self.is_alone.set(is_alone);
+    }
+
+    /// For the drive loop: publishes the engine's users and roles. Call before delivering replies.
+    pub fn set_auth(&self, auth: &Arc<Store>) {
+        let mut known = self.auth.borrow_mut();
+        if !Arc::ptr_eq(&known, auth) {
+            known.clone_from(auth);
+        }
+    }
+
+    /// For the drive loop: sets [`RequestQueue::version`].
+    pub fn set_version(&self, version: ClusterVersion) {
+        self.version.set(version);
+    }
+
+    /// Whether this cluster is a standby, which proxies calls to its source.
+    #[must_use]
+    pub fn follows(&self) -> bool {
+        self.follows.get()
+    }
+
+    /// For the drive loop: sets [`RequestQueue::follows`]. Call before delivering replies.
+    pub fn set_follows(&self, follows: bool) {
+        if self.follows.replace(follows) != follows && !follows {
+            self.passed_on.take().into_values().for_each(Waker::wake);
+        }
+    }
+
+    /// Completes once this cluster is not a standby.
+    #[must_use]
+    pub fn followed(&self) -> TakeoverFuture<'_> {
+        let number = self.next.get();
+        self.next.set(number + 1);
+        TakeoverFuture { queue: self, number }
+    }
+
+    /// The Raft term of lane 0.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.term.get()
+    }
+
+    /// For the drive loop: sets the term for response headers.
+    pub fn set_term(&self, term: u64) {
+        self.term.set(term);
+    }
+
+    /// For the drive loop: fails all in-flight and future requests with `error`.
+    pub fn close(&self, error: Error) {
+        self.closed.set(Some(error));
+        let waiting: Vec<RequestId> = self.slots.borrow().keys().copied().collect();
+        waiting.into_iter().for_each(|id| self.deliver(id, Err(error)));
+        self.wake_streams();
+    }
+
+    /// For the drive loop: starts serving clients on this core.
+    pub fn open(&self) {
+        self.is_open.set(true);
+        self.wake_streams();
+    }
+
+    fn wake_streams(&self) {
+        for queue in self.streams.borrow_mut().values_mut() {
+            if let Some(waker) = queue.waker.take() {
+                waker.wake();
+            }
+        }
+    }
+
+    /// Whether there are no requests and no watch streams.
+    #[must_use]
+    pub fn is_quiet(&self) -> bool {
+        self.slots.borrow().is_empty()
+            && self.streams.borrow().is_empty()
+            && self.inbox.borrow().is_empty()
+    }
+
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.slots.borrow().len()
+    }
+
+    fn number(&self) -> u64 {
+        self.next.replace(self.next.get() + 1)
+    }
+
+    fn push(&self, add: impl FnOnce(&mut Inbox)) {
+        add(&mut self.inbox.borrow_mut());
+        if let Some(waker) = self.drive.borrow_mut().take() {
+            waker.wake();
+        }
+    }
+}
+
+/// Abandons a request if its future is dropped before the reply.
+struct AbandonGuard<'a> {
+    queue: &'a RequestQueue,
+    id: RequestId,
+}
+
+impl Drop for AbandonGuard<'_> {
+    fn drop(&mut self) {
+        let mut slots = self.queue.slots.borrow_mut();
+        let Some(slot) = slots.get_mut(&self.id) else { return };
+        if let State::Waiting(_) = slot.state {
+            slot.state = State::Abandoned;
+            self.queue.push(|inbox| inbox.abandoned.push(self.id));
+        } else {
+            slots.remove(&self.id);
+        }
+    }
+}
+
+/// A client's watch stream. Dropping it cancels its watches.
+#[derive(Debug)]
+pub struct WatchStream {
+    queue: Rc<RequestQueue>,
+    id: StreamId,
+}
+
+impl WatchStream {
+    /// Whether the engine is ready for requests. If not, the last task to call
+    /// [`WatchStream::poll_next`] is woken when it is.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.queue.is_open.get()
+    }
+
+    /// Sets the user for the next request.
+    pub fn identify(&self, principal: Principal) {
+        let input = (self.id, WatchInput::Identified(principal));
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+
+    /// Rejects a create request. This goes through the engine to keep responses in request order.
+    pub fn refuse(&self, reason: String) {
+        let input = (self.id, WatchInput::Refused(reason));
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+
+    /// Forwards a client message to the engine.
+    pub fn send(&self, request: pb::WatchRequest) {
+        let input = (self.id, WatchInput::Request(request));
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+
+    /// Returns the next encoded `WatchResponse`, or `None` on shutdown.
+    pub async fn next(&self) -> Option<Bytes> {
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    /// The polling form of [`WatchStream::next`].
+    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let mut streams = self.queue.streams.borrow_mut();
+        let queue = streams.get_mut(&self.id).expect("open until it is dropped");
+        match queue.responses.pop_front() {
+            Some(response) => Poll::Ready(Some(response)),
+            None if self.queue.closed.get().is_some() => Poll::Ready(None),
+            None => {
+                queue.waker = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+
+    /// Reports to the engine that the client has received `bytes` of responses.
+    pub fn received(&self, bytes: usize) {
+        let input = (self.id, WatchInput::Sent { bytes });
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.queue.streams.borrow_mut().remove(&self.id);
+        let input = (self.id, WatchInput::Close);
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+}

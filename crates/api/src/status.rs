@@ -1,0 +1,259 @@
+//! The errors returned to clients, with etcd's gRPC codes and messages. Clients match on the
+//! messages, so they must be identical to etcd's. The names follow etcd's documentation.
+
+use std::borrow::Cow;
+
+use cored_engine::request::{self, MemberError};
+use cored_store::auth;
+use cored_store::txn::Refusal;
+
+/// A gRPC status code.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+#[allow(missing_docs, reason = "these are gRPC's names")]
+pub enum Code {
+    Ok = 0,
+    Canceled = 1,
+    Unknown = 2,
+    InvalidArgument = 3,
+    DeadlineExceeded = 4,
+    NotFound = 5,
+    AlreadyExists = 6,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    Aborted = 10,
+    OutOfRange = 11,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    DataLoss = 15,
+    Unauthenticated = 16,
+}
+
+impl Code {
+    /// Converts a numeric code. Unrecognized ones map to `Unknown`.
+    #[must_use]
+    pub fn of_number(number: u32) -> Code {
+        use Code::*;
+        let all = [
+            Ok,
+            Canceled,
+            Unknown,
+            InvalidArgument,
+            DeadlineExceeded,
+            NotFound,
+            AlreadyExists,
+            PermissionDenied,
+            ResourceExhausted,
+            FailedPrecondition,
+            Aborted,
+            OutOfRange,
+            Unimplemented,
+            Internal,
+            Unavailable,
+            DataLoss,
+            Unauthenticated,
+        ];
+        all.get(number as usize).copied().unwrap_or(Unknown)
+    }
+}
+
+/// Maximum message length. Some messages echo part of the request, which can be several MiB.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// The status of a failed call.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Status {
+    pub code: Code,
+    pub message: Cow<'static, str>,
+}
+
+impl Status {
+    #[must_use]
+    pub const fn fixed(code: Code, message: &'static str) -> Status {
+        Status { code, message: Cow::Borrowed(message) }
+    }
+
+    /// An `Unimplemented` status with grpc-go's message.
+    #[must_use]
+    pub fn unimplemented(method: &str) -> Status {
+        let message = Cow::Owned(format!("method {method} not implemented"));
+        Status { code: Code::Unimplemented, message }
+    }
+
+    /// The message, truncated for sending to the client.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.message[..self.message.floor_char_boundary(TEXT_BYTES_MAX)]
+    }
+
+    /// Formats the status as Go does. etcd reports watch request errors in this form.
+    #[must_use]
+    pub fn in_go_words(&self) -> String {
+        format!("rpc error: code = {:?} desc = {}", self.code, self.message)
+    }
+
+    /// Replaces the code with `Unknown`. etcd's lock and election services use it for all errors,
+    /// because they are clients of their own server and pass its errors through.
+    #[must_use]
+    pub fn into_unknown(self) -> Status {
+        Status { code: Code::Unknown, ..self }
+    }
+}
+
+macro_rules! statuses {
+    ($($(#[$doc:meta])* $name:ident = $code:ident $message:literal;)*) => {
+        impl Status {
+            $($(#[$doc])* pub const $name: Status = Status::fixed(Code::$code, $message);)*
+        }
+    };
+}
+
+statuses! {
+    EMPTY_KEY = InvalidArgument "etcdserver: key is not provided";
+    /// `ignore_value` or `ignore_lease` with a key that does not exist, or an empty operation.
+    KEY_NOT_FOUND = InvalidArgument "etcdserver: key not found";
+    /// `ignore_value` together with a value.
+    VALUE_PROVIDED = InvalidArgument "etcdserver: value is provided";
+    /// `ignore_lease` together with a lease.
+    LEASE_PROVIDED = InvalidArgument "etcdserver: lease is provided";
+    /// A transaction list exceeds `--max-txn-ops`, or the transaction rereads the same keys too
+    /// often.
+    TOO_MANY_OPS = InvalidArgument "etcdserver: too many operations in txn request";
+    /// A transaction branch writes a key twice.
+    DUPLICATE_KEY = InvalidArgument "etcdserver: duplicate key given in txn request";
+    INVALID_SORT_OPTION = InvalidArgument "etcdserver: invalid sort option";
+    INVALID_CLIENT_API_VERSION = InvalidArgument "etcdserver: invalid client api version";
+    MEMBER_BAD_URLS = InvalidArgument "etcdserver: given member URLs are invalid";
+    /// The request exceeds `--max-request-bytes`.
+    REQUEST_TOO_LARGE = InvalidArgument "etcdserver: request is too large";
+    /// The response is larger than clients accept, or needs too much memory.
+    RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: response is too large";
+    COMPACTED = OutOfRange "etcdserver: mvcc: required revision has been compacted";
+    FUTURE_REVISION = OutOfRange "etcdserver: mvcc: required revision is a future revision";
+    /// The lease does not exist, or has expired.
+    LEASE_NOT_FOUND = NotFound "etcdserver: requested lease not found";
+    LEASE_EXISTS = FailedPrecondition "etcdserver: lease already exists";
+    LEASE_TTL_TOO_LARGE = OutOfRange "etcdserver: too large lease TTL";
+    /// The write would exceed the quota, or the `NOSPACE` alarm is active.
+    NO_SPACE = ResourceExhausted "etcdserver: mvcc: database space exceeded";
+    /// The `CORRUPT` alarm is active.
+    CORRUPT = DataLoss "etcdserver: corrupt cluster";
+    /// etcd declares this as `ResourceExhausted`, but sends `Unknown`.
+    TOO_MANY_REQUESTS = Unknown "etcdserver: too many requests";
+    NO_LEADER = Unavailable "etcdserver: no leader";
+    /// Only the leader can transfer leadership.
+    NOT_LEADER = FailedPrecondition "etcdserver: not leader";
+    /// Leadership can only be transferred to a voter.
+    BAD_LEADER_TRANSFEREE = FailedPrecondition "etcdserver: bad leader transferee";
+    /// The transferee did not become leader in time.
+    MOVE_TOO_LONG = Unknown "etcdserver: request timed out, leader transfer took too long";
+    DOWNGRADE_IN_PROCESS = FailedPrecondition "etcdserver: cluster has a downgrade job in progress";
+    WRONG_DOWNGRADE_VERSION_FORMAT = InvalidArgument "etcdserver: wrong downgrade target version format";
+    INVALID_DOWNGRADE_TARGET = InvalidArgument "etcdserver: invalid downgrade target version";
+    /// An unknown downgrade action.
+    UNKNOWN_METHOD = Unknown "etcdserver: unknown method";
+    LEADER_CHANGED = Unavailable "etcdserver: leader changed";
+    STOPPED = Unavailable "etcdserver: server stopped";
+    /// The request may or may not have been executed.
+    TIMEOUT = Unavailable "etcdserver: request timed out";
+    AUTH_NOT_ENABLED = FailedPrecondition "etcdserver: authentication is not enabled";
+    AUTH_FAILED = InvalidArgument "etcdserver: authentication failed, invalid user ID or password";
+    /// The token is unknown, invalid or expired.
+    INVALID_AUTH_TOKEN = Unauthenticated "etcdserver: invalid auth token";
+    ROOT_USER_NOT_EXIST = FailedPrecondition "etcdserver: root user does not exist";
+    ROOT_ROLE_NOT_EXIST = FailedPrecondition "etcdserver: root user does not have root role";
+    USER_ALREADY_EXIST = FailedPrecondition "etcdserver: user name already exists";
+    USER_EMPTY = InvalidArgument "etcdserver: user name is empty";
+    USER_NOT_FOUND = FailedPrecondition "etcdserver: user name not found";
+    ROLE_ALREADY_EXIST = FailedPrecondition "etcdserver: role name already exists";
+    ROLE_NOT_FOUND = FailedPrecondition "etcdserver: role name not found";
+    ROLE_EMPTY = InvalidArgument "etcdserver: role name is empty";
+    PERMISSION_NOT_GIVEN = InvalidArgument "etcdserver: permission not given";
+    PERMISSION_DENIED = PermissionDenied "etcdserver: permission denied";
+    ROLE_NOT_GRANTED = FailedPrecondition "etcdserver: role is not granted to the user";
+    PERMISSION_NOT_GRANTED = FailedPrecondition "etcdserver: permission is not granted to the role";
+    /// The only auth error without the `etcdserver:` prefix.
+    NO_PASSWORD_USER = Unknown "auth: authentication failed, password was given for no password user";
+    AUTH_OLD_REVISION = InvalidArgument "etcdserver: revision of auth store is old";
+    INVALID_AUTH_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
+    STREAM_SORTED = Unimplemented "RangeStream does not support custom sort orders";
+    STREAM_FILTERED = Unimplemented "RangeStream does not support revision filters";
+    /// The election has no candidates.
+    ELECTION_NO_LEADER = Unknown "election: no leader";
+    ELECTION_NOT_LEADER = Unknown "election: not leader";
+    ELECTION_LEADER_MISSING = Unknown r#""leader" field must be provided"#;
+    /// The lease expired while its owner was waiting for the lock.
+    LOCK_SESSION_EXPIRED = Unknown "mutex: session is expired";
+    /// A health check named an unknown service.
+    UNKNOWN_SERVICE = NotFound "unknown service";
+    /// A server-streaming call had no request message.
+    NO_REQUEST = Internal "cardinality violation: received no request message from non-client-streaming RPC";
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Status {
+        match refusal {
+            Refusal::KeyNotFound => Status::KEY_NOT_FOUND,
+            Refusal::LeaseNotFound => Status::LEASE_NOT_FOUND,
+            Refusal::Compacted => Status::COMPACTED,
+            Refusal::FutureRevision => Status::FUTURE_REVISION,
+            Refusal::TooLong => Status::RESPONSE_TOO_LARGE,
+            Refusal::KeepsTooMuch => Status::REQUEST_TOO_LARGE,
+            Refusal::ReadsTooMuch => Status::TOO_MANY_OPS,
+        }
+    }
+}
+
+impl From<MemberError> for Status {
+    fn from(error: MemberError) -> Status {
+        let code = match error {
+            MemberError::NotFound => Code::NotFound,
+            // etcd declares FailedPrecondition, but sends Unknown.
+            MemberError::NotEnoughStarted => Code::Unknown,
+            _ => Code::FailedPrecondition,
+        };
+        Status { code, message: Cow::Owned(format!("etcdserver: {error}")) }
+    }
+}
+
+impl From<auth::Refusal> for Status {
+    fn from(refusal: auth::Refusal) -> Status {
+        match refusal {
+            auth::Refusal::RootUserNotExist => Status::ROOT_USER_NOT_EXIST,
+            auth::Refusal::RootRoleNotExist => Status::ROOT_ROLE_NOT_EXIST,
+            auth::Refusal::UserAlreadyExist => Status::USER_ALREADY_EXIST,
+            auth::Refusal::UserEmpty => Status::USER_EMPTY,
+            auth::Refusal::UserNotFound => Status::USER_NOT_FOUND,
+            auth::Refusal::RoleAlreadyExist => Status::ROLE_ALREADY_EXIST,
+            auth::Refusal::RoleNotFound => Status::ROLE_NOT_FOUND,
+            auth::Refusal::RoleEmpty => Status::ROLE_EMPTY,
+            auth::Refusal::PermissionNotGiven => Status::PERMISSION_NOT_GIVEN,
+            auth::Refusal::PermissionDenied => Status::PERMISSION_DENIED,
+            auth::Refusal::RoleNotGranted => Status::ROLE_NOT_GRANTED,
+            auth::Refusal::PermissionNotGranted => Status::PERMISSION_NOT_GRANTED,
+            auth::Refusal::NoPasswordUser => Status::NO_PASSWORD_USER,
+            auth::Refusal::OldRevision => Status::AUTH_OLD_REVISION,
+            auth::Refusal::InvalidManagement => Status::INVALID_AUTH_MANAGEMENT,
+        }
+    }
+}
+
+impl From<request::Error> for Status {
+    fn from(error: request::Error) -> Status {
+        match error {
+            request::Error::Refused(refusal) => refusal.into(),
+            request::Error::Member(error) => error.into(),
+            request::Error::Auth(refusal) => refusal.into(),
+            request::Error::LeaseExists => Status::LEASE_EXISTS,
+            request::Error::NoSpace => Status::NO_SPACE,
+            request::Error::Corrupt => Status::CORRUPT,
+            request::Error::TooManyRequests => Status::TOO_MANY_REQUESTS,
+            request::Error::NoLeader => Status::NO_LEADER,
+            request::Error::LeaderChanged => Status::LEADER_CHANGED,
+            request::Error::Stopped => Status::STOPPED,
+            request::Error::Timeout => Status::TIMEOUT,
+        }
+    }
+}

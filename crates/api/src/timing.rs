@@ -1,0 +1,362 @@
+//! Times unary calls. The slowest are recorded for `/debug/slow`, and very slow ones are also
+//! logged.
+//!
+//! Puts and ranges are timed without reading the clock: a request arrives when its socket is read,
+//! and its response is ready when the engine's turn finishes. The latency breakdown is
+//! reconstructed afterwards, only for slow requests, from each core's
+//! [`Progress`](cored_metrics::Progress).
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::{Arc, PoisonError};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use cored_metrics::progress::Mark;
+use cored_metrics::slow::{self, Parts, SlowRequest};
+use cored_proto::{METHODS, Method};
+use futures_lite::Stream;
+
+use super::guard::Who;
+use super::long::{LongResponse, Response};
+use super::request_queue::Asked;
+use super::status::Status;
+use super::{Api, Caller, wire};
+
+/// How much of a request is copied so that its keys can be reported later. Keeping the request
+/// itself would pin the connection's read buffer.
+const HEAD_BYTES: usize = 256;
+
+/// Maximum slow requests logged per second and core.
+const LINES_MAX: u64 = 10;
+
+/// Methods that block by design, and so are not timed.
+const BLOCKING_METHODS: [(&str, &str); 2] =
+    [("v3lockpb.Lock", "Lock"), ("v3electionpb.Election", "Campaign")];
+
+/// The error recorded for a call that is dropped before it completes.
+const CANCELLED: &str = "the client has cancelled the request, or its deadline has passed";
+
+/// The current threshold for recording slow requests, and the log rate limiter.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Noted {
+    /// The interval for which `least` is valid.
+    interval: u64,
+    /// Faster requests are not recorded.
+    least: Duration,
+    /// The second in which `lines` were logged.
+    second: u64,
+    lines: u64,
+}
+
+impl Default for Noted {
+    fn default() -> Noted {
+        Noted { interval: 0, least: slow::LEAST, second: 0, lines: 0 }
+    }
+}
+
+/// Times one in-flight unary call.
+pub(super) struct Timed<'a> {
+    api: &'a Rc<Api>,
+    /// Its index in [`METHODS`].
+    method: usize,
+    arrived: Instant,
+    client: Option<SocketAddr>,
+    user: Option<Arc<str>>,
+    head: [u8; HEAD_BYTES],
+    request_bytes: usize,
+    /// This call's most recent engine request.
+    asked: Option<Asked>,
+    is_answered: bool,
+}
+
+impl<'a> Timed<'a> {
+    pub(super) fn begin(
+        api: &'a Rc<Api>,
+        method: &'static Method,
+        caller: &Caller,
+        who: &Who,
+        request: &Bytes,
+    ) -> Timed<'a> {
+        // This lookup is fast for KV methods, which come first.
+        let index = cored_proto::index(method.service, method.name);
+        let mut head = [0; HEAD_BYTES];
+        let len = request.len().min(HEAD_BYTES);
+        head[..len].copy_from_slice(&request[..len]);
+        Timed {
+            api,
+            method: index.expect("a method of the table"),
+            arrived: caller.arrived.unwrap_or_else(Instant::now),
+            client: caller.client,
+            user: who.user().cloned(),
+            head,
+            request_bytes: request.len(),
+            asked: None,
+            is_answered: false,
+        }
+    }
+
+    /// Drives `call` to completion and records its latency.
+    pub(super) async fn run(
+        &mut self,
+        mut call: Pin<&mut impl Future<Output = Result<Response, Status>>>,
+    ) -> Result<Response, Status> {
+        let queue = &self.api.queue;
+        let answer = poll_fn(|cx| {
+            // Discard what other calls left behind.
+            queue.take_asked();
+            let polled = call.as_mut().poll(cx);
+            self.asked = queue.take_asked().or(self.asked);
+            polled
+        })
+        .await;
+        self.answered(answer)
+    }
+
+    fn answered(&mut self, answer: Result<Response, Status>) -> Result<Response, Status> {
+        self.is_answered = true;
+        let method = &METHODS[self.method];
+        if BLOCKING_METHODS.contains(&(method.service, method.name)) {
+            return answer;
+        }
+        // Other methods may do work after their last engine request, or make none.
+        let turn = self.api.queue.turn_ended().filter(|_| method.service == "etcdserverpb.KV");
+        let ended = turn.unwrap_or_else(Instant::now).max(self.arrived);
+        let took = ended - self.arrived;
+        self.api.metrics.durations.calls[self.method].answered.observe(took);
+        match answer {
+            Ok(Response::Long(long)) => {
+                let noted = self.describe(ended, None, None);
+                let api = Rc::clone(self.api);
+                let reply =
+                    TimedPieces { api, noted, ended, bytes: long.len_bytes, pieces: long.pieces };
+                let pieces = Box::pin(reply);
+                Ok(Response::Long(LongResponse { len_bytes: long.len_bytes, pieces }))
+            }
+            answer if !self.api.is_slow(took) => answer,
+            answer => {
+                let (message, error) = match &answer {
+                    Ok(Response::Whole(message, _)) => (Some(message), None),
+                    Err(status) => (None, Some(status.message.to_string())),
+                    Ok(Response::Long(_)) => unreachable!("matched above"),
+                };
+                self.api.record_slow(self.describe(ended, message, error));
+                answer
+            }
+        }
+    }
+
+    fn describe(
+        &self,
+        ended: Instant,
+        answer: Option<&Bytes>,
+        error: Option<String>,
+    ) -> SlowRequest {
+        let method = &METHODS[self.method];
+        let head = &self.head[..self.request_bytes.min(HEAD_BYTES)];
+        let (key, range_end) = keys(method, head).unwrap_or_default();
+        let since = SystemTime::now() - self.arrived.elapsed();
+        let since_1970 = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        SlowRequest {
+            since_1970_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
+            took: ended - self.arrived,
+            parts: self.parts(ended),
+            method,
+            client: self.client,
+            user: self.user.clone(),
+            key: key.into(),
+            range_end: range_end.into(),
+            keys: answer.and_then(|answer| count(method, answer)),
+            request_bytes: self.request_bytes as u64,
+            answer_bytes: answer.map_or(0, |answer| answer.len() as u64),
+            error,
+        }
+    }
+
+    /// Breaks the latency down by phase.
+    fn parts(&self, ended: Instant) -> Parts {
+        let Api { queue, metrics, settings, .. } = &**self.api;
+        let took = ended - self.arrived;
+        let Some(asked) = self.asked else { return Parts { other: took, ..Parts::default() } };
+        let own = metrics.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        if !own.reaches(self.arrived) {
+            return Parts { other: took, ..Parts::default() };
+        }
+        let Some(taken) = own.first(self.arrived, |mark| mark.taken >= asked.number) else {
+            return Parts { queue: took, ..Parts::default() };
+        };
+        if self.api.disk_hangs().is_some() {
+            // Everything that needs the latest revision is waiting for the disk.
+            let queue = taken.at.clamp(self.arrived, ended) - self.arrived;
+            return Parts { queue, disk: took - queue, ..Parts::default() };
+        }
+        let method = &METHODS[self.method];
+        let reads = matches!(method.name, "Range" | "Txn");
+        let leads = settings.leader.id() == Some(queue.identity().member_id);
+        // Phase boundaries, in the order of the fields of `Parts`.
+        let mut times = [taken.at; 3];
+        match asked.revision {
+            Some(revision) if leads => {
+                // A write gets its revision when it is processed. A range waits for what it read to
+                // commit.
+                let is_processed =
+                    |mark: &Mark| method.name == "Range" || mark.counter >= revision.0;
+                let processed = own.first(taken.at, is_processed).map_or(ended, |mark| mark.at);
+                let visible = own.first(processed, |mark| mark.watermark >= revision.0);
+                let visible = visible.map_or(ended, |mark| mark.at);
+                drop(own);
+                times =
+                    [processed, self.durable(processed).unwrap_or(visible).min(visible), visible];
+            }
+            // The write was forwarded to the leader.
+            Some(_) if method.service == "etcdserverpb.KV" && method.name != "Range" => {
+                times[2] = ended;
+            }
+            _ => {}
+        }
+        let [processed, durable, visible] = times.map(|time| time.clamp(self.arrived, ended));
+        let rest = ended - visible;
+        Parts {
+            queue: processed - self.arrived,
+            disk: durable - processed,
+            replication: visible - durable,
+            read: if reads { rest } else { Duration::ZERO },
+            other: if reads { Duration::ZERO } else { rest },
+            reply: Duration::ZERO,
+        }
+    }
+
+    /// When everything logged by time `from` became durable on this member. `None` in a
+    /// single-member cluster, where only the disk can delay a write.
+    fn durable(&self, from: Instant) -> Option<Instant> {
+        let Api { metrics, settings, .. } = &**self.api;
+        let peers = metrics.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        if peers.iter().all(|peer| peer.is_known.get() == 0) {
+            return None;
+        }
+        let cores = settings.cores.iter().filter_map(|core| {
+            core.progress.lock().unwrap_or_else(PoisonError::into_inner).durable(from)
+        });
+        cores.max()
+    }
+}
+
+impl Drop for Timed<'_> {
+    fn drop(&mut self) {
+        let method = &METHODS[self.method];
+        if self.is_answered || BLOCKING_METHODS.contains(&(method.service, method.name)) {
+            return;
+        }
+        let ended = Instant::now().max(self.arrived);
+        if self.api.is_slow(ended - self.arrived) {
+            self.api.record_slow(self.describe(ended, None, Some(CANCELLED.to_owned())));
+        }
+    }
+}
+
+impl Api {
+    /// Whether a request with this latency must be recorded or logged.
+    fn is_slow(&self, took: Duration) -> bool {
+        let noted = self.noted.get();
+        let is_current = noted.interval == self.queue.now_ms() / slow::INTERVAL_MS;
+        let least = if is_current { noted.least } else { slow::LEAST };
+        took > least.min(self.settings.slow_request)
+    }
+
+    fn record_slow(&self, request: SlowRequest) {
+        let now_ms = self.queue.now_ms();
+        let (interval, second) = (now_ms / slow::INTERVAL_MS, now_ms / 1000);
+        let mut noted = self.noted.get();
+        if request.took > self.settings.slow_request {
+            if noted.second != second {
+                (noted.second, noted.lines) = (second, 0);
+            }
+            noted.lines += 1;
+            if noted.lines <= LINES_MAX {
+                (self.settings.log_slow)(&request);
+            }
+        }
+        if request.took > slow::LEAST {
+            let mut slow = self.metrics.slow.lock().unwrap_or_else(PoisonError::into_inner);
+            (noted.interval, noted.least) = (interval, slow.add(interval, request));
+        }
+        self.noted.set(noted);
+    }
+}
+
+/// Wraps a large response's chunks. When the client has received them or disconnected, the request
+/// is recorded if it was slow.
+struct TimedPieces {
+    api: Rc<Api>,
+    noted: SlowRequest,
+    /// When the first chunk was ready.
+    ended: Instant,
+    bytes: u32,
+    pieces: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+}
+
+impl Stream for TimedPieces {
+    type Item = Result<Bytes, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let polled = self.pieces.as_mut().poll_next(cx);
+        if let Poll::Ready(Some(Err(status))) = &polled {
+            self.noted.error = Some(status.message.to_string());
+        }
+        polled
+    }
+}
+
+impl Drop for TimedPieces {
+    fn drop(&mut self) {
+        let reply = self.ended.elapsed();
+        let mut request = self.noted.clone();
+        request.took += reply;
+        request.parts.reply = reply;
+        request.answer_bytes = u64::from(self.bytes);
+        if self.api.is_slow(request.took) {
+            self.api.record_slow(request);
+        }
+    }
+}
+
+/// Extracts a request's first key and range end. `head` may be a truncated request.
+fn keys<'a>(method: &Method, head: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let range =
+        |message| Some((wire::bytes(message, 1)?, wire::bytes(message, 2).unwrap_or_default()));
+    match (method.service, method.name) {
+        ("etcdserverpb.KV", "Range" | "DeleteRange") => range(head),
+        ("etcdserverpb.KV", "Put") => Some((wire::bytes(head, 1)?, b"")),
+        ("etcdserverpb.KV", "Txn") => {
+            // The first operation of the success branch: a range, put, delete or transaction.
+            let operation = wire::bytes(head, 2).and_then(|operation| {
+                match wire::fields(operation).next()? {
+                    (1 | 3, wire::Value::Bytes(message)) => range(message),
+                    (2, wire::Value::Bytes(message)) => Some((wire::bytes(message, 1)?, b"")),
+                    _ => None,
+                }
+            });
+            // Otherwise the key of the first compare.
+            operation.or_else(|| Some((wire::bytes(wire::bytes(head, 1)?, 3)?, b"")))
+        }
+        _ => None,
+    }
+}
+
+/// The number of keys read or deleted, or of operations in a transaction.
+fn count(method: &Method, answer: &[u8]) -> Option<u64> {
+    match (method.service, method.name) {
+        ("etcdserverpb.KV", "Range") => Some(wire::number(answer, 4)),
+        ("etcdserverpb.KV", "DeleteRange") => Some(wire::number(answer, 2)),
+        ("etcdserverpb.KV", "Txn") => {
+            Some(wire::fields(answer).filter(|(number, _)| *number == 3).count() as u64)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,86 @@
+use std::fs;
+use std::time::Duration;
+
+use cored_config::JwtOptions;
+use cored_proto::authpb::User;
+use cored_proto::etcdserverpb::WatchResponse;
+use cored_proto::shape::{self, Kind, Shape};
+use cored_proto::{Kind as Calls, METHODS};
+use cored_store::redo::Auth;
+use prost::encoding::encode_varint;
+
+use super::*;
+use crate::tests::double::{World, settings};
+use crate::{Caller, Settings};
+
+/// Builds a message with every string and bytes field filled in.
+fn sample(shape: &'static Shape) -> Vec<u8> {
+    const TEXT: &[u8] = b"http://x:1";
+    let mut message = Vec::new();
+    for field in shape.fields {
+        let value = match field.kind {
+            Kind::Bytes | Kind::String => TEXT.to_vec(),
+            Kind::Message(inner) if !field.repeated => sample(inner),
+            _ => continue,
+        };
+        encode_varint(u64::from(field.number << 3 | 2), &mut message);
+        encode_varint(value.len() as u64, &mut message);
+        message.extend(value);
+        if field.oneof.is_some() {
+            break;
+        }
+    }
+    message
+}
+
+#[test]
+fn a_password_change_invalidates_signed_tokens_for_every_method() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let secret = directory.path().join("secret");
+    fs::write(&secret, "many letters").expect("written");
+    let (method, ttl) = ("HS256".to_owned(), Duration::from_secs(60));
+    let options = JwtOptions { method, public_key: None, private_key: Some(secret), ttl };
+    let issuer = Arc::new(Issuer::Jwt(Jwt::open(&options).expect("a key")));
+    let (token, _) = issuer.issue("root", 4, 1, 0).expect("signed");
+
+    let mut world = World::with(Settings { issuer, ..settings() });
+    let mut auth = Store::default();
+    let mut set_password = |world: &mut World, revision, password: &'static str| {
+        let roles = vec!["root".to_owned()];
+        let root = User { name: "root".into(), password: password.into(), roles, options: None };
+        let users = vec![("root".into(), Some(root))];
+        auth.apply(&Auth { enabled: true, revision, users, roles: Vec::new() });
+        world.model.auth = Arc::new(auth.clone());
+        world.queue.set_auth(&world.model.auth);
+    };
+    let caller = || Caller { token: Some(token.clone()), ..Caller::default() };
+    let list = "etcdserverpb.Auth/UserList";
+    set_password(&mut world, 4, "old");
+    let call = world.start_as(caller(), list, Vec::new().into());
+    assert!(world.outcome(&call).expect("a response").is_ok(), "the token is valid");
+
+    set_password(&mut world, 5, "new");
+    for method in METHODS {
+        let path = format!("{}/{}", method.service, method.name);
+        let Some(shape) = shape::find(method.input) else { continue };
+        if method.name == "Authenticate" {
+            continue;
+        }
+        let request = sample(shape).into();
+        let refusal = if method.kind == Calls::Unary {
+            let call = world.start_as(caller(), &path, request);
+            world.outcome(&call).expect(&path).expect_err(&path).message.into_owned()
+        } else {
+            let mut stream = world.open(&path, caller());
+            world.send_bytes(&stream, request);
+            let answer = world.receive_or_end::<WatchResponse>(&mut stream);
+            match answer {
+                Some(answer) => answer.cancel_reason,
+                // As in etcd, this stream closes without an error.
+                None if method.name == "Observe" => continue,
+                None => stream.end.expect(&path).message.into_owned(),
+            }
+        };
+        assert!(refusal.contains("invalid auth token"), "{path}: {refusal}");
+    }
+}

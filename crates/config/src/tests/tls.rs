@@ -1,0 +1,93 @@
+//! Tests for the TLS flags. The expected errors are etcd 3.7.3's for the same flags.
+
+use super::*;
+use crate::tls::{Pair, Version};
+
+#[test]
+fn tls_flag_errors_match_etcd() {
+    for (arguments, text) in [
+        (
+            &["--tls-min-version=TLS1.1"][..],
+            "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)",
+        ),
+        (
+            &["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"],
+            "min version (TLS1.3) is greater than max version (TLS1.2)",
+        ),
+        (
+            &["--tls-min-version=TLS1.3", "--cipher-suites=TLS_AES_128_GCM_SHA256"],
+            "cipher suites cannot be configured when only TLS1.3 is enabled",
+        ),
+        (&["--cipher-suites=nope"], "unexpected TLS cipher suite \"nope\""),
+        (&["--cert-file=c"], "KeyFile and CertFile must both be present[key: , cert: c]"),
+        (
+            &["--peer-client-key-file=k"],
+            "ClientKeyFile and ClientCertFile must both be present or both absent: key: k, cert: ]",
+        ),
+        (
+            &["--peer-cert-allowed-cn=a,b", "--peer-cert-allowed-hostname=c"],
+            "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"a\" \"b\"], hostnames=[\"c\"])",
+        ),
+        (
+            &["--auto-tls", "--self-signed-cert-validity=0"],
+            "selfSignedCertValidity is invalid,it should be greater than 0",
+        ),
+        (
+            &["--listen-metrics-urls=https://127.0.0.1:1"],
+            "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
+        ),
+        (
+            &["--listen-peer-urls=https://127.0.0.1:1"],
+            "cannot listen on TLS for 127.0.0.1:1: KeyFile and CertFile are not presented",
+        ),
+        (
+            &["--listen-client-http-urls=http://localhost:2379"],
+            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
+             http://localhost:2379",
+        ),
+    ] {
+        assert_eq!(invalid(arguments), text, "{arguments:?}");
+    }
+    let secure =
+        ["--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://a:1"];
+    assert_eq!(
+        invalid(&secure),
+        "TLS key/cert (--cert-file, --key-file) must be provided for client url https://127.0.0.1:1 \
+         with HTTPS scheme"
+    );
+    assert!(with(&[&secure[..], &["--auto-tls"]].concat(), &[]).is_ok());
+}
+
+#[test]
+fn client_and_peer_tls_flags_are_separate() {
+    let config = config(&[
+        "--cert-file=c",
+        "--key-file=k",
+        "--client-crl-file=r",
+        "--peer-cert-file=pc",
+        "--peer-key-file=pk",
+        "--peer-crl-file=pr",
+        "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
+        "--tls-max-version=TLS1.2",
+    ]);
+    let pair = |cert: &str, key: &str| Some(Pair { cert_file: cert.into(), key_file: key.into() });
+    let (clients, members) = (config.client_tls, config.peer_tls);
+    assert_eq!((clients.pair, members.pair), (pair("c", "k"), pair("pc", "pk")));
+    assert_eq!((clients.crl_file, members.crl_file), (Some("r".into()), Some("pr".into())));
+    assert_eq!((clients.min, clients.max), (Version::Tls12, Version::Tls12));
+    assert_eq!((clients.cipher_suites.len(), members.cipher_suites.len()), (2, 2));
+}
+
+#[test]
+fn tls_flags_with_a_plaintext_url_cause_warnings() {
+    for (prefix, key, url) in [
+        ("--", "client-url", "http://localhost:2379"),
+        ("--peer-", "peer-url", "http://localhost:2380"),
+    ] {
+        let flags = ["cert-file=c", "key-file=k", "client-cert-auth"];
+        let flags = flags.map(|flag| format!("{prefix}{flag}"));
+        let (_, notes) = with(&flags.each_ref().map(String::as_str), &[]).expect("valid");
+        let about = |note: &&Note| note.key == key && note.value == url;
+        assert_eq!(notes.iter().filter(about).count(), 2);
+    }
+}

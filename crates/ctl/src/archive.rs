@@ -1,0 +1,396 @@
+//! `archive`: continuous backup for point-in-time recovery. It stores a cluster's snapshots and
+//! every change between them, so that any revision can be restored. It uses only the client API, so
+//! the source can be cored or etcd.
+//!
+//! - this module: tails the source, saves snapshots and applies retention
+//! - `changes`: the change file format
+//! - `directory`: file names and the lock
+//! - `moment`: finds the files needed for a restore
+//!
+//! Changes are written while their base snapshot is still downloading, because a large snapshot
+//! takes minutes and the source may compact in the meantime. A write error exits the process, since
+//! the state of the disk is unknown; the next run resumes after the last valid record.
+
+mod changes;
+mod directory;
+mod moment;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::Args;
+use cored_net::client::revisions::{Changes, Error, Known, Revisions, Step, newest};
+use cored_net::client::snapshot::Format;
+use cored_proto::etcdserverpb::LeaseTimeToLiveRequest;
+use futures_lite::future::or;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::file::{BackupFile, Kind};
+use crate::flags::Context;
+use crate::print::{Printed, Printer};
+use crate::{etcd, go, process, save};
+use changes::Writer;
+use directory::Directory;
+pub use moment::{Later, Moment, When};
+
+/// Changes are synced at this interval.
+const TICK: Duration = Duration::from_secs(1);
+/// While the source is idle, its latest revision is recorded at this interval.
+const IDLE_RECORD_INTERVAL: Duration = Duration::from_secs(10);
+/// A change file is rotated at this age or size.
+const FILE_AGE_MAX: Duration = Duration::from_secs(60);
+const FILE_BYTES: u64 = 64 << 20;
+/// A new snapshot is taken once the changes since the last one exceed both its size and this. A
+/// restore therefore never sorts many more changes than there are keys.
+const CHANGES_BYTES: u64 = 1 << 30;
+/// Delay before retrying a failed snapshot.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Delay before reconnecting to the source.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in [`moment`].
+const LEASE_LOOKUPS_MAX: usize = 1000;
+/// Maximum size of the set that prevents repeated lease lookups.
+const LEASES_KNOWN_MAX: usize = 100_000;
+
+/// Archives a cluster's snapshots and all changes to a directory, for `snapshot restore --archive`.
+///
+/// Runs until stopped, and resumes where it left off when restarted. Files ending in .snapshot or
+/// .changes are immutable, so they can be copied elsewhere at any time. Requires the root role if
+/// authentication is enabled.
+#[derive(Args, Debug)]
+pub struct Archive {
+    /// The archive directory.
+    #[arg(value_name = "DIR")]
+    path: PathBuf,
+    /// How far back restores must remain possible, such as 7d or 12h [default: keep everything].
+    #[arg(long, value_parser = days, value_name = "DURATION")]
+    keep: Option<Duration>,
+    /// Interval between snapshots. Heavy write load triggers additional ones.
+    #[arg(long, value_parser = days, default_value = "1d", value_name = "DURATION")]
+    snapshot_every: Duration,
+}
+
+/// Parses a Go duration or a number of days, such as `7d`.
+fn days(text: &str) -> Result<Duration, String> {
+    match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
+        Some(days) => Ok(Duration::from_secs(86_400) * days),
+        None => go::parse_duration(text),
+    }
+}
+
+impl Archive {
+    /// Archives until the process is interrupted. Fails if the source denies access or was restored
+    /// from a backup, or if a file cannot be written.
+    pub async fn run(self, context: Context) -> Printed {
+        let directory = Directory::open(&self.path)?;
+        let client = Rc::new(context.client()?);
+        let mut archiver = Archiver {
+            options: self,
+            directory,
+            client,
+            out: context.out,
+            saving: None,
+            save_after: Instant::now(),
+            is_connected: false,
+            leases: HashSet::new(),
+            new_leases: Vec::new(),
+        };
+        archiver.run().await
+    }
+}
+
+struct SavedSnapshot {
+    revision: i64,
+    bytes: u64,
+}
+
+struct Archiver {
+    options: Archive,
+    directory: Directory,
+    client: Rc<Client>,
+    out: Printer,
+    /// The snapshot download in progress.
+    saving: Option<JoinHandle<Result<SavedSnapshot, Failure>>>,
+    /// No snapshot starts before this time.
+    save_after: Instant,
+    /// Whether the last attempt to reach the source succeeded.
+    is_connected: bool,
+    /// Leases whose TTL has been looked up or is queued in `new_leases`.
+    leases: HashSet<i64>,
+    new_leases: Vec<i64>,
+}
+
+/// A gapless run of archived revisions, up to the latest one.
+struct Chain {
+    writer: Writer,
+    cluster: u64,
+    first: i64,
+    /// Size and time of the snapshot from which the latest revision can be restored, if any.
+    snapshot: Option<(u64, SystemTime)>,
+    /// Bytes of changes since that snapshot.
+    changes_bytes: u64,
+    /// When the current change file was created.
+    file_begun: Instant,
+    /// When a record was last written.
+    written: Instant,
+}
+
+impl Chain {
+    fn new(writer: Writer, cluster: u64) -> Chain {
+        let (now, first) = (Instant::now(), writer.first);
+        let (snapshot, changes_bytes) = (None, 0);
+        Chain { writer, cluster, first, snapshot, changes_bytes, file_begun: now, written: now }
+    }
+}
+
+impl Archiver {
+    async fn run(&mut self) -> Printed {
+        let mut stopped = pin!(process::stopped());
+        let mut found = self.resume()?;
+        loop {
+            let (mut chain, last) = match found.take() {
+                Some(found) => found,
+                None => self.begin().await?,
+            };
+            let revisions = Revisions::after(Rc::clone(&self.client), last);
+            let revisions = revisions.of_cluster(chain.cluster);
+            let follow = async { self.follow(&mut chain, revisions).await.map(Some) };
+            let stop = async {
+                stopped.as_mut().await.map_err(Failure::from)?;
+                Ok(None)
+            };
+            let outcome: Result<Option<Infallible>, Stop> = or(stop, follow).await;
+            // Persist what was received, whatever the reason for stopping.
+            chain.writer.sync()?;
+            match outcome {
+                Ok(_) => return Ok(()),
+                Err(Stop::Source(error @ Error::Compacted { .. })) => {
+                    self.warn(&format!("{error}. The archive has a gap there"));
+                    self.directory.end(&mut chain.writer)?;
+                }
+                Err(Stop::Source(Error::Call(error))) => return Err(error.into()),
+                Err(Stop::Source(error)) => {
+                    let text = format!("the archive needs a new directory: {error}");
+                    return Err(Failure::Refused(text));
+                }
+                Err(Stop::Failed(failure)) => return Err(failure),
+            }
+        }
+    }
+
+    /// Resumes from an earlier run's files, if any.
+    fn resume(&self) -> Result<Option<(Chain, Known)>, Failure> {
+        let files = self.directory.files()?;
+        let mut found: Vec<_> = files.changes_from(i64::MAX).collect::<Result<_, _>>()?;
+        let last = found.iter().rev().find_map(|file| file.last_changes());
+        let Some(newest) = found.pop() else { return Ok(None) };
+        let last = match last {
+            Some(changes) if changes.revision == newest.extent.last => Known::new(&changes),
+            _ => Known::number(newest.extent.last),
+        };
+        let writer = match files.open {
+            Some(_) => Writer::resume(&newest)?,
+            None => self.directory.begin(newest.cluster, newest.extent.last + 1, now_ms())?,
+        };
+        let mut chain = Chain::new(writer, newest.cluster);
+        // If no usable snapshot exists (say, the first never completed), a new one is taken.
+        if let Ok(moment) = Moment::find(&self.options.path, When::End) {
+            chain.first = 0;
+            let saved = moment.snapshot.metadata().ok();
+            chain.snapshot = saved.and_then(|saved| Some((saved.len(), saved.modified().ok()?)));
+            chain.changes_bytes = moment.changes_bytes();
+        }
+        Ok(Some((chain, last)))
+    }
+
+    /// Starts a new chain at the source's latest revision.
+    async fn begin(&self) -> Result<(Chain, Known), Failure> {
+        let header = newest(&self.client).await?;
+        let writer = self.directory.begin(header.cluster_id, header.revision + 1, now_ms())?;
+        Ok((Chain::new(writer, header.cluster_id), Known::number(header.revision)))
+    }
+
+    async fn follow(
+        &mut self,
+        chain: &mut Chain,
+        mut revisions: Revisions,
+    ) -> Result<Infallible, Stop> {
+        let mut tick = Instant::now();
+        loop {
+            let due = (&mut tick, TICK);
+            match revisions.next_ticking(due, async || self.tick(chain).await).await? {
+                Ok(Step::Opened { newest }) => {
+                    if !self.is_connected {
+                        self.say(&format!(
+                            "Archiving from revision {}",
+                            chain.writer.extent.last + 1
+                        ))?;
+                    }
+                    self.is_connected = true;
+                    chain.writer.newest(newest, now_ms())?;
+                }
+                Ok(Step::Changes(changes)) => self.add(chain, &changes)?,
+                Err(Error::Call(error)) if !error.is_refusal() => {
+                    if std::mem::take(&mut self.is_connected) {
+                        self.warn(&format!("the source is not responding: {error}; retrying"));
+                    }
+                    sleep(PAUSE).await;
+                }
+                Err(error) => return Err(Stop::Source(error)),
+            }
+        }
+    }
+
+    fn add(&mut self, chain: &mut Chain, changes: &Changes) -> Printed {
+        let before = chain.writer.bytes;
+        chain.writer.changes(changes, now_ms())?;
+        chain.changes_bytes += chain.writer.bytes - before;
+        chain.written = Instant::now();
+        for event in &changes.events {
+            let lease = event.kv.as_ref().map_or(0, |kv| kv.lease);
+            if lease != 0 && self.new_leases.len() < LEASE_LOOKUPS_MAX && self.leases.insert(lease)
+            {
+                self.new_leases.push(lease);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the once-per-second maintenance.
+    async fn tick(&mut self, chain: &mut Chain) -> Printed {
+        chain.writer.sync()?;
+        if self.is_connected {
+            self.record_lease_ttls(chain).await?;
+            if chain.written.elapsed() >= IDLE_RECORD_INTERVAL {
+                let (time_ms, last) = (now_ms(), chain.writer.extent.last);
+                if newest(&self.client).await.is_ok_and(|header| header.revision == last) {
+                    chain.writer.newest(last, time_ms)?;
+                }
+                chain.written = Instant::now();
+            }
+        }
+        let has_changes = chain.writer.extent.last >= chain.writer.first;
+        let is_full =
+            chain.writer.bytes >= FILE_BYTES || chain.file_begun.elapsed() >= FILE_AGE_MAX;
+        if has_changes && is_full {
+            let next = chain.writer.extent.last + 1;
+            // After a crash between these two steps, the next run creates the next file.
+            self.directory.end(&mut chain.writer)?;
+            chain.writer = self.directory.begin(chain.cluster, next, now_ms())?;
+            chain.file_begun = Instant::now();
+        }
+        self.save_snapshot(chain).await
+    }
+
+    async fn record_lease_ttls(&mut self, chain: &mut Chain) -> Printed {
+        for id in std::mem::take(&mut self.new_leases) {
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            // An expired or revoked lease has no TTL.
+            if let Ok(answer) = self.client.call(&request).await
+                && answer.granted_ttl > 0
+            {
+                chain.writer.lease(id, answer.granted_ttl, now_ms())?;
+            }
+        }
+        if self.leases.len() > LEASES_KNOWN_MAX {
+            self.leases.clear();
+        }
+        Ok(())
+    }
+
+    /// Starts a snapshot if one is due, or registers one that has finished downloading.
+    async fn save_snapshot(&mut self, chain: &mut Chain) -> Printed {
+        if let Some(saving) = self.saving.take_if(|saving| saving.is_finished()) {
+            return match saving.await.expect("the snapshot task does not panic") {
+                Ok(saved) if saved.revision + 1 >= chain.first => self.keep(chain, &saved),
+                Ok(SavedSnapshot { revision, .. }) => {
+                    self.try_later(&format!("its revision {revision} is too old"));
+                    Ok(())
+                }
+                Err(Failure::Server { source, .. }) if !source.is_refusal() => {
+                    self.try_later(&source.to_string());
+                    Ok(())
+                }
+                Err(failure) => Err(failure),
+            };
+        }
+        let every = self.options.snapshot_every;
+        let is_due = chain.snapshot.is_none_or(|(bytes, saved_at)| {
+            // `elapsed` fails if the clock was set back.
+            chain.changes_bytes > bytes.max(CHANGES_BYTES)
+                || saved_at.elapsed().map_or(true, |age| age >= every)
+        });
+        if self.saving.is_none() && is_due && self.is_connected && Instant::now() >= self.save_after
+        {
+            let client = Client::new(self.client.settings().clone());
+            let path = self.directory.new_snapshot();
+            self.saving = Some(tokio::task::spawn_local(async move {
+                save::save(&client, Format::Native, &path).await?;
+                saved(&path)
+            }));
+        }
+        Ok(())
+    }
+
+    fn try_later(&mut self, why: &str) {
+        self.save_after = Instant::now() + SNAPSHOT_RETRY_DELAY;
+        self.warn(&format!("no snapshot could be saved: {why}; retrying"));
+    }
+
+    fn keep(&mut self, chain: &mut Chain, saved: &SavedSnapshot) -> Printed {
+        let (SavedSnapshot { revision, bytes }, now) = (saved, SystemTime::now());
+        self.directory.name_snapshot(*revision)?;
+        (chain.snapshot, chain.changes_bytes, chain.first) = (Some((*bytes, now)), 0, 0);
+        self.say(&format!("Snapshot saved at revision {revision}"))?;
+        match self.options.keep.and_then(|keep| now.checked_sub(keep)) {
+            Some(time) => self.directory.remove_before(time),
+            None => Ok(()),
+        }
+    }
+
+    fn say(&self, text: &str) -> Printed {
+        self.out.line(format_args!("{text}"))?;
+        self.out.flush()
+    }
+
+    fn warn(&self, text: &str) {
+        eprintln!("Warning: {text}");
+    }
+}
+
+/// Why the archiver stopped tailing the source.
+enum Stop {
+    Source(Error),
+    Failed(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Stop {
+        Stop::Failed(failure)
+    }
+}
+
+/// Reads a backup's revision and size.
+fn saved(path: &Path) -> Result<SavedSnapshot, Failure> {
+    let file = BackupFile::open(path)?;
+    let backup = match file.kind() {
+        Kind::Own => file.own()?.backup,
+        Kind::Etcd => etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(path))?.backup,
+    };
+    Ok(SavedSnapshot { revision: backup.revision.0, bytes: file.bytes().len() as u64 })
+}
+
+/// Wall-clock time in milliseconds since the Unix epoch.
+fn now_ms() -> i64 {
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,383 @@
+//! The change file format: a source's revisions in order, each with its changes and arrival time. A
+//! complete file has an end record and is immutable.
+//!
+//! ```text
+//! offset  size  field, little-endian
+//!      0     8  magic     "coredchg"
+//!      8     4  crc32c    over bytes 12..48; at this offset in every version
+//!     12     4  version   1
+//!     16     8  cluster   ID of the source
+//!     24     8  first     the first revision
+//!     32     8  time      creation time; all times are Unix milliseconds
+//!     40     8  zero
+//!     48     …  records, without gaps:
+//!
+//!      0     4  crc32c    over the rest of the record
+//!      4     4  len       of the content
+//!      8     4  kind
+//!     12     4  zero
+//!     16     8  time
+//!     24     8  revision
+//!     32   len  content
+//! ```
+//!
+//! | kind | record | content |
+//! |---|---|---|
+//! | 1 | a revision | one length-delimited `mvccpb.KeyValue` per change, in order; `version` 0 means a deletion |
+//! | 2 | `revision` was the source's latest at this time | |
+//! | 3 | a lease attached to a key | its ID and TTL in seconds, 8 bytes each |
+//! | 4 | the end of the file, after `revision` | the earliest and latest record time, 8 bytes each |
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use cored_net::client::revisions::Changes;
+use cored_proto::mvccpb::event::EventType;
+use cored_proto::mvccpb::{Event, KeyValue};
+use memmap2::Mmap;
+use prost::Message as _;
+
+use crate::failure::Failure;
+
+const MAGIC: &[u8; 8] = b"coredchg";
+const VERSION: u32 = 1;
+const HEADER_BYTES: usize = 48;
+const RECORD_BYTES: usize = 32;
+
+/// Clocks often step back by a few milliseconds. Record times ignore steps up to this size.
+const STEP_BACK_MS: i64 = 1000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// All changes in one revision.
+    Changes = 1,
+    /// The source's latest revision.
+    Newest = 2,
+    /// A lease's TTL.
+    Lease = 3,
+    /// The end of the file.
+    End = 4,
+}
+
+/// A record, borrowed from the mapped file.
+#[derive(Clone, Copy, Debug)]
+pub struct Record<'a> {
+    pub kind: Kind,
+    /// Milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    pub revision: i64,
+    pub content: &'a [u8],
+}
+
+impl Record<'_> {
+    /// The two integers in a lease or end record.
+    #[must_use]
+    pub fn numbers(&self) -> (i64, i64) {
+        (number(self.content, 0), number(self.content, 8))
+    }
+}
+
+/// Reads the little-endian integer at `at`; 0 if out of bounds.
+fn number(bytes: &[u8], at: usize) -> i64 {
+    let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
+    bytes.map_or(0, |bytes| i64::from_le_bytes(*bytes))
+}
+
+fn number_32(bytes: &[u8], at: usize) -> u32 {
+    let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
+    bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
+}
+
+/// The range of revisions and times that a file covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extent {
+    /// The last revision, or `first - 1` if the file has none.
+    pub last: i64,
+    pub earliest_ms: i64,
+    pub latest_ms: i64,
+}
+
+impl Extent {
+    fn add(&mut self, revision: Option<i64>, time_ms: i64) {
+        self.last = revision.unwrap_or(self.last);
+        self.earliest_ms = self.earliest_ms.min(time_ms);
+        self.latest_ms = self.latest_ms.max(time_ms);
+    }
+}
+
+/// A memory-mapped change file.
+#[derive(Debug)]
+pub struct ChangeFile {
+    path: PathBuf,
+    map: Mmap,
+    /// The first revision.
+    pub first: i64,
+    /// The source's cluster ID.
+    pub cluster: u64,
+    pub extent: Extent,
+    /// Bytes up to the end of the last valid record.
+    pub valid_bytes: u64,
+}
+
+impl ChangeFile {
+    /// Maps a file. Scans an open file completely, but reads only the end record of a complete one.
+    pub fn open(path: &Path, is_complete: bool) -> Result<ChangeFile, Failure> {
+        // SAFETY: the archiver only appends, except at startup, when it truncates a torn final
+        // record. If another process truncates the file, this one dies from a signal, with no other
+        // effect.
+        let map = File::open(path).and_then(|file| unsafe { Mmap::map(&file) });
+        let map = map.map_err(Failure::file(path))?;
+        let damaged = |why: &str| Failure::Damaged { path: path.to_owned(), why: why.to_owned() };
+        if !map.starts_with(MAGIC) || map.len() < HEADER_BYTES {
+            return Err(damaged("not a change file"));
+        }
+        if number_32(&map, 8) != crc32c::crc32c(&map[12..HEADER_BYTES]) {
+            return Err(damaged("header checksum mismatch"));
+        }
+        let version = number_32(&map, 12);
+        if version > VERSION {
+            let why = format!("it has version {version}; this release reads up to {VERSION}");
+            return Err(Failure::Newer { path: path.to_owned(), why });
+        }
+        let (cluster, first, time_ms) =
+            (number(&map, 16).cast_unsigned(), number(&map, 24), number(&map, 32));
+        let extent = Extent { last: first - 1, earliest_ms: time_ms, latest_ms: time_ms };
+        let valid_bytes = map.len() as u64;
+        let path = path.to_owned();
+        let mut file = ChangeFile { path, map, first, cluster, extent, valid_bytes };
+        if is_complete {
+            let at = file.map.len().saturating_sub(RECORD_BYTES + 16).max(HEADER_BYTES);
+            let end = record(&file.map[at..]).filter(|(record, _)| record.kind == Kind::End);
+            let (end, _) = end.ok_or_else(|| damaged("missing end record"))?;
+            let (earliest_ms, latest_ms) = end.numbers();
+            file.extent = Extent { last: end.revision, earliest_ms, latest_ms };
+        } else {
+            let mut records = file.records();
+            let mut extent = file.extent;
+            for record in records.by_ref() {
+                let revision = (record.kind == Kind::Changes).then_some(record.revision);
+                extent.add(revision, record.time_ms);
+            }
+            file.valid_bytes = records.at as u64;
+            file.extent = extent;
+        }
+        Ok(file)
+    }
+
+    /// Iterates over the records, stopping at the first invalid one. [`check`](Self::check) detects
+    /// that case.
+    #[must_use]
+    pub fn records(&self) -> Records<'_> {
+        Records { bytes: &self.map, at: HEADER_BYTES }
+    }
+
+    /// Verifies every record, and fails with [`Failure::Damaged`] on an invalid one.
+    pub fn check(&self) -> Result<(), Failure> {
+        let mut records = self.records();
+        records.by_ref().for_each(drop);
+        if records.at as u64 == self.valid_bytes {
+            return Ok(());
+        }
+        let why = format!("the record at {} is corrupt", records.at);
+        Err(Failure::Damaged { path: self.path.clone(), why })
+    }
+
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The changes in the file's last revision.
+    #[must_use]
+    pub fn last_changes(&self) -> Option<Changes> {
+        let record = self.records().filter(|record| record.kind == Kind::Changes).last()?;
+        let (mut content, mut events) = (record.content, Vec::new());
+        while !content.is_empty() {
+            let kv = KeyValue::decode_length_delimited(&mut content).ok()?;
+            let kind = if kv.version == 0 { EventType::Delete } else { EventType::Put };
+            events.push(Event { r#type: kind as i32, kv: Some(kv), prev_kv: None });
+        }
+        Some(Changes { revision: record.revision, events })
+    }
+}
+
+/// See [`ChangeFile::records`].
+#[derive(Debug)]
+pub struct Records<'a> {
+    bytes: &'a [u8],
+    at: usize,
+}
+
+impl<'a> Iterator for Records<'a> {
+    type Item = Record<'a>;
+
+    fn next(&mut self) -> Option<Record<'a>> {
+        let (record, len) = record(&self.bytes[self.at..])?;
+        self.at += len;
+        Some(record)
+    }
+}
+
+/// Decodes the record at the start of `bytes` and returns it with its length. `None` if it is
+/// incomplete or corrupt.
+fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
+    let content_bytes = number_32(bytes.get(..RECORD_BYTES)?, 4) as usize;
+    let len = RECORD_BYTES + content_bytes;
+    let bytes = bytes.get(..len)?;
+    if number_32(bytes, 0) != crc32c::crc32c(&bytes[4..]) {
+        return None;
+    }
+    let kind = match number_32(bytes, 8) {
+        1 => Kind::Changes,
+        2 => Kind::Newest,
+        3 => Kind::Lease,
+        4 => Kind::End,
+        _ => return None,
+    };
+    let (time_ms, revision) = (number(bytes, 16), number(bytes, 24));
+    Some((Record { kind, time_ms, revision, content: &bytes[RECORD_BYTES..] }, len))
+}
+
+/// Appends to a change file.
+#[derive(Debug)]
+pub struct Writer {
+    path: PathBuf,
+    file: BufWriter<File>,
+    /// The first revision.
+    pub first: i64,
+    pub extent: Extent,
+    /// The file's length.
+    pub bytes: u64,
+    is_synced: bool,
+    record: Vec<u8>,
+}
+
+impl Writer {
+    /// Creates a file whose first revision is `first`.
+    pub fn create(
+        path: PathBuf,
+        cluster: u64,
+        first: i64,
+        time_ms: i64,
+    ) -> Result<Writer, Failure> {
+        let mut header = MAGIC.to_vec();
+        header.extend(0u32.to_le_bytes());
+        header.extend(VERSION.to_le_bytes());
+        for field in [cluster.cast_signed(), first, time_ms, 0] {
+            header.extend(field.to_le_bytes());
+        }
+        let crc = crc32c::crc32c(&header[12..]);
+        header[8..12].copy_from_slice(&crc.to_le_bytes());
+        // Write and rename, so that a file under the final name always has a header.
+        let new = path.with_added_extension("new");
+        let make = || -> io::Result<File> {
+            let mut options = File::options();
+            let options = options.write(true).create(true).truncate(true).mode(0o600);
+            let mut file = options.open(&new)?;
+            file.write_all(&header)?;
+            file.sync_all()?;
+            fs::rename(&new, &path)?;
+            Ok(file)
+        };
+        let file = make().map_err(Failure::file(&path))?;
+        let extent = Extent { last: first - 1, earliest_ms: time_ms, latest_ms: time_ms };
+        Ok(Writer::new(path, file, first, extent, HEADER_BYTES as u64))
+    }
+
+    /// Reopens a file for appending, truncating any torn write after its last valid record.
+    pub fn resume(found: &ChangeFile) -> Result<Writer, Failure> {
+        let open = || -> io::Result<File> {
+            let mut file = File::options().write(true).open(&found.path)?;
+            file.set_len(found.valid_bytes)?;
+            file.sync_all()?;
+            io::Seek::seek(&mut file, io::SeekFrom::End(0))?;
+            Ok(file)
+        };
+        let file = open().map_err(Failure::file(&found.path))?;
+        let path = found.path.clone();
+        Ok(Writer::new(path, file, found.first, found.extent, found.valid_bytes))
+    }
+
+    fn new(path: PathBuf, file: File, first: i64, extent: Extent, bytes: u64) -> Writer {
+        let file = BufWriter::with_capacity(1 << 20, file);
+        let record = Vec::new();
+        Writer { path, file, first, extent, bytes, is_synced: true, record }
+    }
+
+    /// Appends a revision.
+    pub fn changes(&mut self, changes: &Changes, time_ms: i64) -> Result<(), Failure> {
+        self.append(Kind::Changes, changes.revision, time_ms, |out| {
+            for event in &changes.events {
+                let kv = event.kv.as_ref().expect("`Revisions` rejects events without a key");
+                kv.encode_length_delimited(out).expect("writing to a Vec cannot fail");
+            }
+        })
+    }
+
+    /// Records that `revision` was the source's latest at `time_ms`.
+    pub fn newest(&mut self, revision: i64, time_ms: i64) -> Result<(), Failure> {
+        self.append(Kind::Newest, revision, time_ms, |_| ())
+    }
+
+    /// Records a lease's TTL.
+    pub fn lease(&mut self, id: i64, ttl_s: i64, time_ms: i64) -> Result<(), Failure> {
+        self.append(Kind::Lease, self.extent.last, time_ms, |out| {
+            out.extend([id, ttl_s].iter().flat_map(|number| number.to_le_bytes()));
+        })
+    }
+
+    /// Appends the end record and syncs the file.
+    pub fn end(&mut self) -> Result<&Path, Failure> {
+        let Extent { last, earliest_ms, latest_ms } = self.extent;
+        self.append(Kind::End, last, latest_ms, |out| {
+            out.extend([earliest_ms, latest_ms].iter().flat_map(|number| number.to_le_bytes()));
+        })?;
+        self.sync()?;
+        Ok(&self.path)
+    }
+
+    /// Makes all appended records durable.
+    pub fn sync(&mut self) -> Result<(), Failure> {
+        if !self.is_synced {
+            let done = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
+            done.map_err(Failure::file(&self.path))?;
+            self.is_synced = true;
+        }
+        Ok(())
+    }
+
+    fn append(
+        &mut self,
+        kind: Kind,
+        revision: i64,
+        mut time_ms: i64,
+        fill: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), Failure> {
+        let latest_ms = self.extent.latest_ms;
+        if (latest_ms - STEP_BACK_MS..latest_ms).contains(&time_ms) {
+            time_ms = latest_ms;
+        }
+        self.record.clear();
+        self.record.resize(RECORD_BYTES, 0);
+        fill(&mut self.record);
+        let Ok(content_bytes) = u32::try_from(self.record.len() - RECORD_BYTES) else {
+            let text = format!("revision {revision} is larger than 4 GiB");
+            return Err(Failure::Refused(text));
+        };
+        self.record[4..8].copy_from_slice(&content_bytes.to_le_bytes());
+        self.record[8..12].copy_from_slice(&(kind as u32).to_le_bytes());
+        self.record[16..24].copy_from_slice(&time_ms.to_le_bytes());
+        self.record[24..32].copy_from_slice(&revision.to_le_bytes());
+        let crc = crc32c::crc32c(&self.record[4..]);
+        self.record[..4].copy_from_slice(&crc.to_le_bytes());
+        self.file.write_all(&self.record).map_err(Failure::file(&self.path))?;
+        self.bytes += self.record.len() as u64;
+        // Release the memory used by a very large revision.
+        self.record.shrink_to(1 << 20);
+        self.is_synced = false;
+        self.extent.add((kind == Kind::Changes).then_some(revision), time_ms);
+        Ok(())
+    }
+}

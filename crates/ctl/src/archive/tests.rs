@@ -1,0 +1,137 @@
+//! Tests for crash recovery of change files, lookup by time, and retention.
+
+use std::fs::{self, File};
+use std::time::{Duration, SystemTime};
+
+use cored_net::client::revisions::Changes;
+use cored_proto::mvccpb::{Event, KeyValue};
+use tempfile::TempDir;
+
+use super::changes::{ChangeFile, Writer};
+use super::directory::{Directory, Files};
+use super::moment::{Moment, When};
+use crate::failure::Failure;
+
+fn changes(revision: i64, key: &str) -> Changes {
+    let (key, version) = (key.to_owned().into(), 1);
+    let (create_revision, mod_revision) = (revision, revision);
+    let kv = KeyValue { key, create_revision, mod_revision, version, ..<_>::default() };
+    Changes { revision, events: vec![Event { kv: Some(kv), ..<_>::default() }] }
+}
+
+/// Builds an archive from a script. `10=2` appends revision 2 at 10 s, `50:7` records that the
+/// source was at revision 7 at 50 s, and `|` starts a new file.
+fn archive(revisions: &str) -> TempDir {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let files = Directory::open(directory.path()).expect("a new archive");
+    File::create(files.new_snapshot()).expect("a file");
+    files.name_snapshot(1).expect("a snapshot");
+    let mut writer: Option<Writer> = None;
+    for word in revisions.split(' ') {
+        if word == "|" {
+            files.end(writer.as_mut().expect("a file")).expect("written");
+            writer = None;
+            continue;
+        }
+        let (time, revision) = word.split_once(['=', ':']).expect("time and revision");
+        let number = |text: &str| text.parse::<i64>().expect("a number");
+        let (time_ms, revision) = (number(time) * 1000, number(revision));
+        let writer =
+            writer.get_or_insert_with(|| files.begin(9, revision, time_ms).expect("a file"));
+        match word.contains('=') {
+            true => writer.changes(&changes(revision, "a"), time_ms).expect("written"),
+            false => writer.newest(revision, time_ms).expect("written"),
+        }
+    }
+    writer.expect("an open file").sync().expect("written");
+    directory
+}
+
+#[test]
+fn times_resolve_to_revisions() {
+    let at = |archive: &TempDir, second: i64| match Moment::find(
+        archive.path(),
+        When::Time(second * 1000 + 500),
+    ) {
+        Ok(moment) => moment.revision.to_string(),
+        Err(failure) => failure.to_string(),
+    };
+    let usual = archive("10=2 12=3 | 14=4 15=5 | 20=6 30:6");
+    let found = [10, 11, 12, 13, 14, 16, 20, 29].map(|second| at(&usual, second));
+    assert_eq!(found, ["2", "2", "3", "3", "4", "5", "6", "6"]);
+    assert!(at(&usual, 9).starts_with("the archive begins at 1970-01-01T00:00:10"));
+    assert!(at(&usual, 30).starts_with("the archive ends at 1970-01-01T00:00:30.000000Z with"));
+
+    let late = archive("10=2 20:4 20=3 20=4 21=5 22=6");
+    assert!(at(&late, 15).contains("not connected"), "{}", at(&late, 15));
+    assert_eq!([at(&late, 20), at(&late, 21)], ["4", "5"]);
+
+    let jumped = archive("10=2 11=3 | 99=4 | 12=5 13=6 14=7");
+    assert_eq!(at(&jumped, 10), "2");
+    let text = at(&jumped, 13);
+    assert!(text.contains("more than once: at revision 3 and at 6"), "{text}");
+
+    let gap = archive("10=2 11=3 | 50=9 51=10");
+    let text = at(&gap, 30);
+    assert!(text.starts_with("the archive has no revision 4 to 8"), "{text}");
+}
+
+#[test]
+fn a_revision_needs_a_snapshot_and_all_changes_since() {
+    let archive = archive("10=2 11=3 | 12=4 13=5 | 50=9 51=10");
+    let find = |when| Moment::find(archive.path(), when);
+    let moment = find(When::Revision(4)).expect("no gap");
+    assert_eq!(moment.later().expect("valid changes").key(), Some(&b"a"[..]));
+    for (revision, missing) in [(0, "begins with revision 1"), (6, "6 to 6"), (10, "6 to 10")] {
+        let failure = find(When::Revision(revision)).expect_err("rejected").to_string();
+        assert!(failure.contains(missing), "{failure}");
+    }
+    File::create(Files::list(archive.path()).expect("a list").snapshot(9)).expect("a file");
+    assert_eq!(find(When::End).expect("a later snapshot").revision, 10);
+}
+
+#[test]
+fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
+    let archive = archive("10=2 11=3 | 12=4 13=5");
+    let files = Files::list(archive.path()).expect("a list");
+    let found: Vec<_> = files.changes_from(0).collect::<Result<_, _>>().expect("files");
+    let [complete, open] = &found[..] else { panic!("{files:?}") };
+    let last = open.last_changes().expect("a revision");
+    assert_eq!((open.extent.last, last), (5, changes(5, "a")));
+    File::options()
+        .write(true)
+        .open(open.path())
+        .and_then(|file| file.set_len(open.valid_bytes - 1))
+        .expect("a shorter file");
+    let torn = ChangeFile::open(open.path(), false).expect("a header");
+    assert_eq!(torn.extent.last, 4);
+    let mut writer = Writer::resume(&torn).expect("an open file");
+    writer.changes(&changes(5, "b"), 14_000).expect("written");
+    writer.sync().expect("written");
+    assert_eq!(Moment::find(archive.path(), When::End).expect("no gap").revision, 5);
+
+    let mut bytes = fs::read(complete.path()).expect("a file");
+    bytes[90] ^= 1;
+    fs::write(complete.path(), bytes).expect("a file");
+    let moment = Moment::find(archive.path(), When::Revision(3)).expect("the end record is intact");
+    assert!(matches!(moment.later(), Err(Failure::Damaged { .. })));
+}
+
+#[test]
+fn old_files_are_removed_with_their_snapshots() {
+    let archive = archive("10=2 11=3 | 12=4 13=5 | 14=6 15=7 | 16=8");
+    let directory = |_| Directory::open(archive.path());
+    let files = || Files::list(archive.path()).expect("a list");
+    let old = SystemTime::now() - Duration::from_secs(1000);
+    for (revision, age_s) in [(1, 500), (3, 400), (5, 300), (7, 0)] {
+        let file = File::create(files().snapshot(revision)).expect("a file");
+        file.set_modified(old - Duration::from_secs(age_s)).expect("a time");
+    }
+    let archiver = directory(()).expect("not locked");
+    assert!(matches!(directory(()), Err(Failure::Occupied(_))), "a second archiver");
+    archiver.remove_before(old - Duration::from_secs(450)).expect("removed");
+    assert_eq!(files().snapshots, [1, 3, 5, 7], "1 is needed for the time before 3");
+    archiver.remove_before(SystemTime::now()).expect("removed");
+    assert_eq!(files().snapshots, [5, 7], "at most two are removed per call");
+    assert_eq!((files().changes, files().open), (vec![6], Some(8)));
+}

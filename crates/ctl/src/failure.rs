@@ -1,0 +1,207 @@
+//! `coredctl`'s errors and exit codes. Commands shared with etcdctl use its codes and texts. The
+//! others use the code that `cored` has for the same error.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cored_engine::checkpoint_format::ManifestError;
+
+use super::client::{self, Error};
+use super::{bbolt, etcd, own};
+
+/// etcdctl's exit codes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(missing_docs, reason = "these are the names of etcd")]
+pub enum Code {
+    Error = 1,
+    BadConnection = 2,
+    InvalidInput = 3,
+    BadFeature = 4,
+    Interrupted = 5,
+    BadArgs = 128,
+}
+
+/// Why a command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// An etcdctl-compatible command failed.
+    #[error("{text}")]
+    Command {
+        /// The exit code.
+        code: u8,
+        text: String,
+        /// A hint on how to fix it.
+        advice: Option<String>,
+    },
+    /// An etcdctl-compatible command partly failed and has already printed the error.
+    #[error("")]
+    AlreadyPrinted,
+    /// Standard input or output failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The server was unreachable or returned an error.
+    #[error("{endpoint}: {source}")]
+    Server { endpoint: String, source: client::Error },
+    /// A file or directory could not be created, read or written.
+    #[error("{path}: {source}")]
+    File { path: PathBuf, source: io::Error },
+    /// The target already exists or is in use.
+    #[error("{0}")]
+    Occupied(String),
+    /// The file is not a backup.
+    #[error("{path}: {why}")]
+    NotOurs { path: PathBuf, why: String },
+    /// The backup is valid but cannot be used as requested.
+    #[error("{0}")]
+    Refused(String),
+    /// The file was written by a newer release.
+    #[error("{path}: {why}")]
+    Newer { path: PathBuf, why: String },
+    /// An error that would also stop a member.
+    #[error(transparent)]
+    Node(#[from] cored_disk::Error),
+    /// A backup is corrupt.
+    #[error("{path}: {why}")]
+    Damaged { path: PathBuf, why: String },
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::call(Code::Error, &error)
+    }
+}
+
+impl Failure {
+    /// An error from an etcdctl-compatible command.
+    pub fn new(code: Code, text: impl Into<String>) -> Failure {
+        Failure::Command { code: code as u8, text: text.into(), advice: None }
+    }
+
+    /// Invalid arguments to an etcdctl-compatible command.
+    pub fn bad_args(text: impl Into<String>) -> Failure {
+        Failure::new(Code::BadArgs, text)
+    }
+
+    /// Converts a failed call.
+    #[must_use]
+    pub fn call(code: Code, error: &Error) -> Failure {
+        let code = if let Error::Login(_) = error { Code::BadConnection } else { code };
+        Failure::Command { code: code as u8, text: error.to_string(), advice: advice(error) }
+    }
+
+    /// Wraps the error text in `before` and `after`.
+    #[must_use]
+    pub fn within(mut self, before: &str, after: &str) -> Failure {
+        if let Failure::Command { text, .. } = &mut self {
+            *text = format!("{before}{text}{after}");
+        }
+        self
+    }
+
+    /// A hint on how to fix the error, if one is known.
+    #[must_use]
+    pub fn advice(&self) -> Option<String> {
+        match self {
+            Failure::Command { advice, .. } => advice.clone(),
+            Failure::Server { source, .. } => advice(source),
+            _ => None,
+        }
+    }
+
+    /// Returns a converter for I/O errors on `path`.
+    pub fn file(path: &Path) -> impl Fn(io::Error) -> Failure + use<'_> {
+        move |source| Failure::File { path: path.to_owned(), source }
+    }
+
+    /// Returns a converter for errors in the etcd backup at `path`.
+    pub fn etcd(path: &Path) -> impl Fn(etcd::Error) -> Failure + use<'_> {
+        move |error| {
+            let (path, why) = (path.to_owned(), error.to_string());
+            match error {
+                etcd::Error::NoBucket(_) | etcd::Error::File(bbolt::Error::Foreign) => {
+                    Failure::NotOurs { path, why }
+                }
+                etcd::Error::Entry { .. } | etcd::Error::File(_) => Failure::Damaged { path, why },
+            }
+        }
+    }
+
+    /// Returns a converter for errors in the cored backup at `path`.
+    pub fn own<E: Into<own::Error>>(path: &Path) -> impl Fn(E) -> Failure + use<'_, E> {
+        move |error| {
+            let (path, error) = (path.to_owned(), error.into());
+            let why = error.to_string();
+            match error {
+                own::Error::Manifest(ManifestError::Newer { .. }) => Failure::Newer { path, why },
+                _ => Failure::Damaged { path, why },
+            }
+        }
+    }
+
+    /// The exit code.
+    #[must_use]
+    pub fn code(&self) -> u8 {
+        match self {
+            Failure::Command { code, .. } => *code,
+            Failure::Refused(_) | Failure::AlreadyPrinted | Failure::Io(_) => 1,
+            Failure::Server { .. } => 3,
+            Failure::File { .. } => 14,
+            Failure::Occupied(_) | Failure::NotOurs { .. } => 15,
+            Failure::Newer { .. } => 16,
+            Failure::Damaged { .. } => 19,
+            Failure::Node(failure) => failure.code(),
+        }
+    }
+}
+
+impl Failure {
+    /// The exit code when invoked as etcdctl or etcdutl, which have fewer codes for backups.
+    #[must_use]
+    pub fn etcd_code(&self) -> u8 {
+        match self {
+            Failure::Command { code, .. } => *code,
+            Failure::Server { .. } => Code::Interrupted as u8,
+            _ => Code::Error as u8,
+        }
+    }
+}
+
+/// Returns a hint for a connection error.
+fn connection_advice(why: &str) -> &'static str {
+    let advice = [
+        ("UnknownIssuer", "Pass the server's CA certificate with --cacert."),
+        ("CertificateRequired", "A client certificate is required: --cert and --key"),
+        ("frame with invalid size", "Does its URL begin with https://?"),
+    ];
+    let found = advice.iter().find(|(part, _)| why.contains(part));
+    found.map_or("Specify the members with --endpoints.", |(_, advice)| advice)
+}
+
+/// Returns a hint for a failed call.
+fn advice(error: &Error) -> Option<String> {
+    let message = match error {
+        Error::Deadline { last: Some((endpoint, why)) } => {
+            return Some(format!("{endpoint}: {why}. {}", connection_advice(&why.to_string())));
+        }
+        Error::Login(error) => return advice(error),
+        Error::Status { message, .. } => message.strip_prefix("etcdserver: ")?,
+        _ => return None,
+    };
+    let advice = match message {
+        "user name is empty" => "The cluster requires authentication: --user NAME",
+        "permission denied" => "`user get NAME --detail` shows a user's permissions.",
+        "mvcc: database space exceeded" => {
+            "Delete keys, remove their history with `compaction REVISION`, then `alarm disarm`."
+        }
+        "mvcc: required revision has been compacted" => {
+            "The history before the last compaction is gone. Omit --rev to read the current data."
+        }
+        "requested lease not found" => {
+            "It has expired or was revoked. `lease list` shows the others."
+        }
+        "root user does not exist" => "Create it first: `user add root`",
+        "not leader" | "no leader" => "`endpoint status --cluster` shows the leader.",
+        _ => return None,
+    };
+    Some(advice.to_owned())
+}

@@ -1,0 +1,188 @@
+//! Backup files: memory-maps one, detects whether cored or etcd wrote it, and verifies its
+//! checksum. Also creates files atomically.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::ops::Deref;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use cored_engine::checkpoint_format::Snapshot;
+use cored_net::client::snapshot::{SHA256_BYTES, has_checksum};
+use cored_store::mvcc::base::{Image, Mapped};
+use memmap2::Mmap;
+use sha2::{Digest as _, Sha256};
+
+use super::bbolt::Database;
+use super::failure::Failure;
+use super::own;
+
+/// Which server wrote a backup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    Etcd,
+    /// cored.
+    Own,
+}
+
+/// A mapped backup file. The file must not change while it is mapped.
+#[derive(Debug)]
+pub struct BackupFile {
+    path: PathBuf,
+    mapped: Arc<Map>,
+    kind: Kind,
+}
+
+#[derive(Debug)]
+struct Map(Mmap);
+
+impl Deref for Map {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Image for Map {
+    fn bytes(&self) -> &[u8] {
+        self
+    }
+}
+
+impl BackupFile {
+    /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotOurs`] if
+    /// it is not a backup.
+    pub fn open(path: &Path) -> Result<BackupFile, Failure> {
+        let map = || -> io::Result<Map> {
+            let file = File::open(path)?;
+            if !file.metadata()?.is_file() {
+                return Err(io::Error::other("it is not a file"));
+            }
+            // SAFETY: complete backup files are immutable. If another process truncates the file
+            // anyway, this one dies from a signal, with no other effect.
+            unsafe { Mmap::map(&file) }.map(Map)
+        };
+        let mapped = Arc::new(map().map_err(Failure::file(path))?);
+        let path = path.to_owned();
+        let kind = if Snapshot::is_one(&mapped) {
+            Kind::Own
+        } else if Database::is_one(&mapped) {
+            Kind::Etcd
+        } else if mapped[..] == *cored_disk::DB_PLACEHOLDER.as_bytes() {
+            let why = cored_disk::DB_PLACEHOLDER.trim_end().into();
+            return Err(Failure::NotOurs { path, why });
+        } else {
+            let why = "not a backup in a known format".into();
+            return Err(Failure::NotOurs { path, why });
+        };
+        Ok(BackupFile { path, mapped, kind })
+    }
+
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// The file's contents without the trailing checksum.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        match has_checksum(self.mapped.len() as u64) {
+            true => &self.mapped[..self.mapped.len() - SHA256_BYTES],
+            false => &self.mapped,
+        }
+    }
+
+    #[must_use]
+    pub fn has_checksum(&self) -> bool {
+        has_checksum(self.mapped.len() as u64)
+    }
+
+    /// Opens a cored backup, reading everything but the keys. Fails with [`Failure::Newer`] if a
+    /// newer release wrote it.
+    pub fn own(&self) -> Result<own::Snapshot, Failure> {
+        let file = Arc::clone(&self.mapped) as Mapped;
+        own::Snapshot::open(file, self.bytes().len()).map_err(Failure::own(&self.path))
+    }
+
+    /// Verifies the checksum, if the file has one. Reads the whole file.
+    pub fn check_checksum(&self) -> Result<(), Failure> {
+        self.digest(true).map(drop)
+    }
+
+    /// Returns the first eight bytes of the file's SHA-256. With `check`, also verifies the
+    /// checksum, if the file has one. Reads the whole file.
+    pub fn digest(&self, check: bool) -> Result<u64, Failure> {
+        let (bytes, checksum) = self.mapped.split_at(self.bytes().len());
+        let found = Sha256::digest(bytes);
+        if check && !checksum.is_empty() && found[..] != *checksum {
+            let why = format!("expected sha256 {}, got {}", hex(checksum), hex(&found));
+            return Err(Failure::Damaged { path: self.path.clone(), why });
+        }
+        let first = found.first_chunk().expect("32 bytes");
+        Ok(u64::from_be_bytes(*first))
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Starts creating or replacing `path` atomically. Returns a temporary file, readable only by its
+/// owner, that [`Part::finish`] renames.
+pub fn begin(path: &Path) -> Result<(Part, File), Failure> {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".part");
+    let part = PathBuf::from(name);
+    let mut options = OpenOptions::new();
+    let options = options.read(true).write(true).create(true).truncate(true).mode(0o600);
+    let file = options.open(&part).map_err(Failure::file(&part))?;
+    Ok((Part { path: part, target: path.to_owned(), is_done: false }, file))
+}
+
+/// An incomplete file, which is removed on drop.
+#[derive(Debug)]
+pub struct Part {
+    path: PathBuf,
+    target: PathBuf,
+    is_done: bool,
+}
+
+impl Part {
+    /// The temporary path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Syncs the file and renames it to its final name.
+    pub fn finish(mut self) -> Result<(), Failure> {
+        let synced = File::open(&self.path).and_then(|file| file.sync_all());
+        synced.map_err(Failure::file(&self.path))?;
+        fs::rename(&self.path, &self.target).map_err(Failure::file(&self.target))?;
+        self.is_done = true;
+        sync_parent(&self.target)
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        if !self.is_done {
+            // Best effort: the original error is the one to report.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Syncs a file's directory, making its name durable.
+pub fn sync_parent(path: &Path) -> Result<(), Failure> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let parent = parent.unwrap_or(Path::new("."));
+    File::open(parent).and_then(|parent| parent.sync_all()).map_err(Failure::file(parent))
+}

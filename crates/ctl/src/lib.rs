@@ -1,0 +1,292 @@
+//! `coredctl`, the command-line tool: a superset of etcdctl and etcdutl. It reaches running members
+//! only through their API. Invoked as `etcdctl` or `etcdutl`, it reproduces their output exactly.
+//!
+//! **It must not know** about the server's API layer, transport or drive loop.
+//!
+//! ```text
+//! args, flags          the command line
+//! print, human         output in etcdctl's formats, and human-readable output
+//! kv, txn, watch       key commands; pages and history read large ranges and old versions
+//! lease, lock          commands that hold a lease
+//! member, endpoint, cluster, users, mirror, check
+//! load, top, report    diagnostics
+//! follow               standby status and takeover
+//! archive              continuous backup
+//! snapshot             backup commands; only save needs a running member
+//!   save, status, restore, verify
+//!   file               shared handling of backup files
+//! ```
+
+mod failure;
+mod file;
+
+mod args;
+mod flags;
+mod human;
+mod pages;
+mod print;
+mod process;
+mod terminal;
+
+mod archive;
+mod check;
+mod cluster;
+mod endpoint;
+mod follow;
+mod history;
+mod kv;
+mod lease;
+mod load;
+mod lock;
+mod member;
+mod mirror;
+mod report;
+mod space;
+mod top;
+mod txn;
+mod users;
+mod watch;
+
+mod restore;
+mod save;
+mod snapshot;
+mod status;
+mod verify;
+
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::error::ErrorKind;
+use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap_complete::Shell;
+use cored_config::{ETCD_VERSION, go};
+use cored_disk::backup::{self, bbolt, etcd, own};
+use cored_net::client;
+
+use failure::{Code, Failure};
+use flags::{Context, Flags};
+use print::Printed;
+
+/// Command-line client for cored and etcd. Also creates, verifies and restores backups.
+#[derive(Parser)]
+#[command(name = "coredctl", version, infer_subcommands = true, args_override_self = true)]
+struct Line {
+    #[command(flatten)]
+    flags: Flags,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Get(kv::Get),
+    Put(kv::Put),
+    Del(kv::Del),
+    Txn(txn::Txn),
+    Watch(watch::Watch),
+    Compaction(kv::Compaction),
+    History(history::History),
+    Diff(history::Diff),
+    Space(space::Space),
+    Hot(load::Hot),
+    Slow(load::Slow),
+    Top(top::Top),
+    Report(report::Report),
+    #[command(subcommand)]
+    Follow(follow::Follow),
+    #[command(subcommand)]
+    Lease(lease::Lease),
+    Lock(lock::Lock),
+    Elect(lock::Elect),
+    #[command(subcommand)]
+    Snapshot(snapshot::Snapshot),
+    Endpoint(endpoint::Endpoint),
+    #[command(subcommand)]
+    Member(member::Members),
+    MoveLeader(cluster::MoveLeader),
+    #[command(subcommand)]
+    Alarm(cluster::Alarm),
+    Defrag(endpoint::Defrag),
+    #[command(subcommand)]
+    Downgrade(cluster::Downgrade),
+    #[command(subcommand)]
+    Auth(users::Auth),
+    #[command(subcommand)]
+    User(users::User),
+    #[command(subcommand)]
+    Role(users::Role),
+    MakeMirror(Box<mirror::MakeMirror>),
+    Archive(archive::Archive),
+    #[command(subcommand)]
+    Check(check::Check),
+    /// Prints a shell completion script.
+    Completion {
+        /// The shell: bash, zsh, fish, powershell or elvish.
+        #[arg(value_name = "SHELL")]
+        words: Vec<String>,
+    },
+    /// Shows the global options.
+    Options,
+    /// Shows the version.
+    Version,
+}
+
+/// The name this binary was invoked as.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Name {
+    Coredctl,
+    Etcdctl,
+    Etcdutl,
+}
+
+impl Name {
+    fn new() -> Name {
+        let path = std::env::args_os().next().unwrap_or_default();
+        match Path::new(&path).file_name().and_then(|name| name.to_str()) {
+            Some("etcdctl") => Name::Etcdctl,
+            Some("etcdutl") => Name::Etcdutl,
+            _ => Name::Coredctl,
+        }
+    }
+
+    fn text(self) -> &'static str {
+        match self {
+            Name::Coredctl => "coredctl",
+            Name::Etcdctl => "etcdctl",
+            Name::Etcdutl => "etcdutl",
+        }
+    }
+}
+
+/// Runs the command in the arguments of the process.
+pub fn main() -> ExitCode {
+    let name = Name::new();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let done = runtime.map_err(Failure::Io).and_then(|runtime| {
+        let tasks = tokio::task::LocalSet::new();
+        let done = runtime.block_on(tasks.run_until(run(name)));
+        // Do not wait for a child command that is still running.
+        runtime.shutdown_background();
+        done
+    });
+    let failure = match done {
+        Ok(()) => return ExitCode::SUCCESS,
+        // Stdout was closed, for example by `head`. Shells report the same code when SIGPIPE kills
+        // etcdctl.
+        Err(Failure::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            return ExitCode::from(141);
+        }
+        Err(failure) => failure,
+    };
+    let text = failure.to_string();
+    if !text.is_empty() {
+        eprintln!("Error: {}", human::plain(&text));
+    }
+    if let Some(advice) = failure.advice().filter(|_| name == Name::Coredctl) {
+        eprintln!("{advice}");
+    }
+    ExitCode::from(match name {
+        Name::Coredctl => failure.code(),
+        Name::Etcdctl | Name::Etcdutl => failure.etcd_code(),
+    })
+}
+
+async fn run(name: Name) -> Printed {
+    let Some(Line { flags, command }) = parse(name)? else { return Ok(()) };
+    let context = Context::new(flags, name != Name::Coredctl)?;
+    let out = context.out.clone();
+    let done = execute(command, context, name).await;
+    // Flush even on failure, so that earlier output is not lost.
+    out.flush()?;
+    done
+}
+
+/// Parses the command line. Returns `None` after printing help or the version.
+fn parse(name: Name) -> Result<Option<Line>, Failure> {
+    let mut command = Line::command().name(name.text()).bin_name(name.text());
+    // Only when needed, because it adds the values to the help output.
+    if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
+        command = flags::with_values(command);
+    }
+    let parsed = command.try_get_matches_from(std::env::args_os());
+    match parsed.and_then(|matches| Line::from_arg_matches(&matches)) {
+        Ok(line) => Ok(Some(line)),
+        Err(error) => match error.kind() {
+            ErrorKind::DisplayHelp
+            | ErrorKind::DisplayVersion
+            | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+                write!(io::stdout(), "{}", error.render())?;
+                Ok(None)
+            }
+            _ => Err(args::failure(&error)),
+        },
+    }
+}
+
+async fn execute(command: Command, context: Context, name: Name) -> Printed {
+    let out = &context.out;
+    match command {
+        Command::Get(get) => get.run(context).await,
+        Command::Put(put) => put.run(context).await,
+        Command::Del(del) => del.run(context).await,
+        Command::Txn(txn) => txn.run(context).await,
+        Command::Watch(watch) => watch.run(context).await,
+        Command::Compaction(compaction) => compaction.run(context).await,
+        Command::History(history) => history.run(context).await,
+        Command::Diff(diff) => diff.run(context).await,
+        Command::Space(space) => space.run(context).await,
+        Command::Hot(hot) => hot.run(context).await,
+        Command::Slow(slow) => slow.run(context).await,
+        Command::Top(top) => top.run(context).await,
+        Command::Report(report) => report.run(context).await,
+        Command::Follow(follow) => follow.run(context).await,
+        Command::Lease(lease) => lease.run(context).await,
+        Command::Lock(lock) => lock.run(context).await,
+        Command::Elect(elect) => elect.run(context).await,
+        Command::Snapshot(snapshot) => snapshot.run(context, name).await,
+        Command::Endpoint(endpoint) => endpoint.run(context).await,
+        Command::Member(members) => members.run(context).await,
+        Command::MoveLeader(mover) => mover.run(context).await,
+        Command::Alarm(alarm) => alarm.run(context).await,
+        Command::Defrag(defrag) => defrag.run(context).await,
+        Command::Downgrade(downgrade) => downgrade.run(context).await,
+        Command::Auth(auth) => auth.run(context).await,
+        Command::User(user) => user.run(context).await,
+        Command::Role(role) => role.run(context).await,
+        Command::MakeMirror(mirror) => mirror.run(context).await,
+        Command::Archive(archive) => archive.run(context).await,
+        Command::Check(check) => check.run(context).await,
+        Command::Completion { words } => {
+            let [word] = &words[..] else {
+                let text = format!("accepts 1 arg(s), received {}", words.len());
+                return Err(Failure::new(Code::Error, text));
+            };
+            let shell: Shell = word.parse().map_err(|_| {
+                let (word, name) = (go::quoted(word.as_bytes()), name.text());
+                let text = format!("invalid argument {word} for \"{name} completion\"");
+                Failure::new(Code::Error, text)
+            })?;
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Line::command(), name.text(), &mut script);
+            out.bytes(&script)
+        }
+        Command::Options => {
+            let mut options = Flags::augment_args(clap::Command::new(name.text()));
+            let text = options.render_long_help();
+            out.line(format_args!("The following options can be passed to any command:\n\n{text}"))
+        }
+        Command::Version => {
+            let version = match name {
+                Name::Coredctl => env!("CARGO_PKG_VERSION"),
+                Name::Etcdctl | Name::Etcdutl => ETCD_VERSION,
+            };
+            out.line(format_args!("{} version: {version}", name.text()))?;
+            let (api, _) = ETCD_VERSION.rsplit_once('.').expect("it has three parts");
+            out.line(format_args!("API version: {api}"))
+        }
+    }
+}

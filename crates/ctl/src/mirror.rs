@@ -1,0 +1,181 @@
+//! `make-mirror`: copies keys and all later changes to another cluster. `--exact` also preserves
+//! revisions.
+
+mod exact;
+mod leases;
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{ArgAction, Args};
+use cored_proto::etcdserverpb::request_op::Request;
+use cored_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use cored_proto::mvccpb::Event;
+
+use crate::client::{Client, Settings};
+use crate::failure::{Code, Failure};
+use crate::flags::{Context, Secure, login};
+use crate::pages::Pages;
+use crate::print::Printed;
+use crate::watch::{Feed, is_delete};
+use crate::{go, kv};
+use exact::Exact;
+
+/// Copies keys and all later changes to another cluster.
+///
+/// With --exact, the destination must start as a copy of this cluster and have no other writers. It
+/// then keeps the same revisions, leases and compactions, and can take over.
+#[derive(Args, Debug)]
+pub struct MakeMirror {
+    /// A member of the destination cluster.
+    #[arg(value_name = "HOST:PORT")]
+    words: Vec<String>,
+    /// Copy only keys with this prefix.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    prefix: String,
+    /// Copy only the changes since this revision.
+    #[arg(long, value_parser = go::parse_int, default_value = "0", hide_default_value = true)]
+    rev: i64,
+    /// Maximum number of changes per transaction.
+    #[arg(long, default_value_t = 128)]
+    max_txn_ops: usize,
+    /// Replace --prefix with this prefix.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    dest_prefix: String,
+    /// Strip --prefix from the keys.
+    #[arg(long)]
+    no_dest_prefix: bool,
+    /// Keep the same revisions, leases and compactions.
+    #[arg(long, conflicts_with_all = ["prefix", "rev", "dest_prefix", "no_dest_prefix"])]
+    exact: bool,
+    /// Once the destination has caught up, block writes to this cluster, compare both, and exit.
+    #[arg(long, requires = "exact")]
+    take_over: bool,
+    /// CA bundle for verifying the destination.
+    #[arg(long, value_name = "FILE")]
+    dest_cacert: Option<PathBuf>,
+    /// Client certificate for the destination.
+    #[arg(long, value_name = "FILE")]
+    dest_cert: Option<PathBuf>,
+    /// Private key for --dest-cert.
+    #[arg(long, value_name = "FILE")]
+    dest_key: Option<PathBuf>,
+    /// Set to false to use TLS for the destination even without a certificate.
+    #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
+        require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
+    dest_insecure_transport: bool,
+    /// User to authenticate as on the destination.
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    dest_user: Option<String>,
+    /// Password for --dest-user.
+    #[arg(long, value_name = "PASSWORD")]
+    dest_password: Option<String>,
+}
+
+impl MakeMirror {
+    /// Mirrors until interrupted or until an error occurs.
+    pub async fn run(mut self, context: Context) -> Printed {
+        let [endpoint] = kv::exactly(&self.words, "make-mirror takes one destination argument")?;
+        if self.no_dest_prefix && !self.dest_prefix.is_empty() {
+            let text =
+                "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
+            return Err(Failure::bad_args(text));
+        }
+        let source = Rc::new(context.client()?);
+        let secure = Secure {
+            cacert: self.dest_cacert.take(),
+            cert: self.dest_cert.take(),
+            key: self.dest_key.take(),
+            skips: false,
+            transport: !self.dest_insecure_transport,
+            server_name: None,
+        };
+        let endpoints = vec![endpoint.clone()];
+        let prompt = "Destination Password: ";
+        let destination = Client::new(Settings {
+            tls: secure.files(&endpoints)?,
+            tls_by_default: secure.is_asked_for(),
+            server_name: None,
+            endpoints,
+            login: login(self.dest_user.take(), self.dest_password.take(), prompt)?,
+            token: None,
+            // The source accepted these values, so leave any size limit to the destination.
+            send_bytes_max: cored_store::sizes::MESSAGE_BYTES_MAX,
+            ..source.settings().clone()
+        });
+        if self.exact {
+            let (copy, max_txn_ops) = (Rc::new(destination), self.max_txn_ops);
+            let (takes_over, out) = (self.take_over, context.out);
+            return Exact { source, copy, max_txn_ops, takes_over, out }.run().await;
+        }
+        if self.dest_prefix.is_empty() && !self.no_dest_prefix {
+            self.dest_prefix.clone_from(&self.prefix);
+        }
+        let total = Rc::new(Cell::new(0_u64));
+        let (counted, out) = (Rc::clone(&total), context.out);
+        let report = async {
+            loop {
+                tokio::time::sleep(Duration::from_secs(30)).await;
+                out.line(format_args!("{}", counted.get()))?;
+                out.flush()?;
+            }
+        };
+        futures_lite::future::or(self.copy(source, &destination, &total), report).await
+    }
+
+    async fn copy(&self, source: Rc<Client>, destination: &Client, total: &Cell<u64>) -> Printed {
+        let span = kv::prefix(self.prefix.clone().into());
+        let mut start_revision = self.rev;
+        if self.rev <= 1 {
+            let mut keys = Pages::new(&source, span.clone(), 0, false);
+            while let Some(pair) = keys.next().await? {
+                let (key, value) = (self.key(&pair.key), pair.value);
+                destination.call(&PutRequest { key, value, ..<_>::default() }).await?;
+                total.set(total.get() + 1);
+            }
+            start_revision = keys.revision + 1;
+        }
+        let (key, range_end) = span;
+        let request = WatchCreateRequest { key, range_end, start_revision, ..<_>::default() };
+        let mut feed = Feed::open(source, request).await?;
+        loop {
+            let response = feed.next().await?;
+            if response.canceled {
+                let text = match response.compact_revision {
+                    0 => response.cancel_reason,
+                    _ => "etcdserver: mvcc: required revision has been compacted".into(),
+                };
+                return Err(Failure::new(Code::Error, text));
+            }
+            // Copy each revision in one transaction, unless it has too many changes.
+            let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+            for changes in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
+                for changes in changes.chunks(self.max_txn_ops.max(1)) {
+                    let success = changes.iter().map(|event| self.change(event)).collect();
+                    destination.call(&TxnRequest { success, ..<_>::default() }).await?;
+                    total.set(total.get() + changes.len() as u64);
+                }
+            }
+        }
+    }
+
+    fn change(&self, event: &Event) -> RequestOp {
+        let pair = event.kv.clone().unwrap_or_default();
+        let key = self.key(&pair.key);
+        let request = match is_delete(event) {
+            true => Request::RequestDeleteRange(DeleteRangeRequest { key, ..<_>::default() }),
+            false => Request::RequestPut(PutRequest { key, value: pair.value, ..<_>::default() }),
+        };
+        RequestOp { request: Some(request) }
+    }
+
+    /// Maps a source key to its destination key.
+    fn key(&self, key: &Bytes) -> Bytes {
+        [self.dest_prefix.as_bytes(), &key[self.prefix.len()..]].concat().into()
+    }
+}

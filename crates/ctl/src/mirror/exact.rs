@@ -1,0 +1,488 @@
+//! `make-mirror --exact`: replays every revision of a source on a copy of it. This lets an operator
+//! roll back to etcd, or move to another cluster, without downtime.
+//!
+//! Applying the same changes in the same order, in one transaction, yields the same revision as
+//! long as nothing else writes. The mirror checks the revision of every response and stops at the
+//! first mismatch. Leases keep their IDs. The mirror renews them on the copy, because clients renew
+//! them only on the source.
+//!
+//! ```text
+//! take over   the copy has caught up ─▶ fence: the source rejects writes, and no lease expires
+//!             ─▶ copy the last revisions, leases and compactions ─▶ the hashes match ─▶ the copy can be used
+//!             on any failure or timeout ─▶ the fence is lifted, and the source continues
+//! ```
+
+use std::cmp::Ordering;
+use std::collections::{BTreeSet, HashSet};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_net::client::revisions::{
+    ALL, Changes, Error, Known, Revisions, Step, compacted, newest,
+};
+use cored_proto::etcdserverpb::alarm_request::AlarmAction;
+use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use cored_proto::etcdserverpb::request_op::Request;
+use cored_proto::etcdserverpb::{
+    AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest,
+    HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+};
+use cored_proto::mvccpb::{Event, KeyValue};
+use futures_lite::future::or;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::leases::Leases;
+use crate::client::{Call, Client};
+use crate::failure::{Code, Failure};
+use crate::print::{Printed, Printer};
+use crate::process;
+use crate::watch::is_delete;
+
+/// Interval for syncing leases and compactions.
+const TICK: Duration = Duration::from_secs(10);
+/// Delay before retrying an unreachable cluster.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum time the source stays fenced during a takeover.
+const FENCE_MAX: Duration = Duration::from_secs(60);
+/// Attempts per comparison, since the source may be compacted between the two hashes.
+const COMPARISONS_MAX: usize = 5;
+/// The TTL for a lease that no longer exists on the source, until its keys are deleted.
+const TTL_S: i64 = 60;
+
+/// The configuration of an exact mirror.
+pub struct Exact {
+    /// The cluster that clients write to.
+    pub source: Rc<Client>,
+    pub copy: Rc<Client>,
+    /// Maximum operations per transaction on the copy.
+    pub max_txn_ops: usize,
+    /// Whether the copy takes over as soon as it has caught up.
+    pub takes_over: bool,
+    pub out: Printer,
+}
+
+/// A running mirror.
+struct Mirror {
+    options: Exact,
+    leases: Rc<Leases>,
+    /// The copy's revision.
+    revision: i64,
+    /// The revision at which the mirror last compacted the copy.
+    compacted: i64,
+}
+
+impl Exact {
+    /// Mirrors until the copy takes over or the process is interrupted. Fails if the clusters
+    /// diverge or either rejects a request.
+    pub async fn run(self) -> Printed {
+        let mut stopped = pin!(process::stopped());
+        let follow = async {
+            let mut mirror = Mirror::begin(self).await?;
+            mirror.follow().await?;
+            Ok(Some(mirror))
+        };
+        let stop = async {
+            stopped.as_mut().await?;
+            Ok::<_, Failure>(None)
+        };
+        let Some(mut mirror) = or(stop, follow).await? else { return Ok(()) };
+        let stop = async {
+            stopped.await?;
+            Err(Failure::new(Code::Interrupted, "interrupted"))
+        };
+        mirror.take_over(stop).await
+    }
+
+    fn say(&self, text: &str) -> Printed {
+        self.out.line(format_args!("{text}"))?;
+        self.out.flush()
+    }
+}
+
+impl Mirror {
+    /// Waits for the copy to be reachable and verifies it against the source.
+    async fn begin(options: Exact) -> Result<Mirror, Failure> {
+        let header = loop {
+            match newest(&options.copy).await {
+                Err(error) if !error.is_refusal() => {
+                    options.say(&format!("Waiting for the other cluster: {error}"))?;
+                    sleep(PAUSE).await;
+                }
+                header => break header?,
+            }
+        };
+        let leases = Leases::of(Rc::clone(&options.copy)).await?;
+        // Lift any fence left by an earlier takeover.
+        fence(&options.copy, AlarmAction::Deactivate).await?;
+        let revision = header.revision;
+        let mut mirror = Mirror { options, leases, revision, compacted: 0 };
+        let newest = newest(&mirror.options.source).await?.revision;
+        if newest < revision {
+            return Err(Failure::Refused(format!(
+                "the other cluster is at revision {revision}, this one at {newest}: it is not a copy"
+            )));
+        }
+        mirror.compare(newest).await?;
+        mirror.compare_users().await?;
+        mirror.copy_leases().await?;
+        mirror.options.say(&format!("Both clusters are the same at revision {revision}"))?;
+        Ok(mirror)
+    }
+
+    /// Replays revisions. Returns once the copy has caught up, if it is to take over.
+    async fn follow(&mut self) -> Printed {
+        let source = Rc::clone(&self.options.source);
+        let mut revisions = Revisions::after(source, Known::number(self.revision));
+        let (mut tick, mut newest) = (Instant::now() + TICK, i64::MAX);
+        while !self.options.takes_over || self.revision < newest {
+            let due = (&mut tick, TICK);
+            match revisions.next_ticking(due, async || self.tick().await).await? {
+                Ok(Step::Opened { newest: now }) => newest = now,
+                Ok(Step::Changes(changes)) => self.apply(&changes).await?,
+                Err(Error::Call(error)) if !error.is_refusal() => sleep(PAUSE).await,
+                Err(Error::Call(error)) => return Err(error.into()),
+                Err(error) => return Err(Failure::Refused(error.to_string())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Fences the source, and lifts the fence if the takeover fails.
+    async fn take_over(&mut self, stop: impl Future<Output = Printed>) -> Printed {
+        self.compare_users().await?;
+        let source = Rc::clone(&self.options.source);
+        let done = timeout(FENCE_MAX, or(stop, self.complete())).await.unwrap_or_else(|_| {
+            Err(Failure::Refused(format!("the other cluster was not ready after {FENCE_MAX:?}")))
+        });
+        let Err(failure) = done else { return Ok(()) };
+        let text = match timeout(FENCE_MAX, fence(&source, AlarmAction::Deactivate)).await {
+            Ok(Ok(())) => "This cluster accepts writes again",
+            _ => "This cluster may still reject writes: run `alarm disarm`",
+        };
+        Err(Failure::Refused(format!("{failure}. {text}")))
+    }
+
+    async fn complete(&mut self) -> Printed {
+        let source = Rc::clone(&self.options.source);
+        fence(&source, AlarmAction::Activate).await?;
+        // Counting all keys waits for every write accepted before the fence.
+        let (key, range_end) = (ALL.into(), ALL.into());
+        let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
+        let last = ask(&source, &count).await?.header.unwrap_or_default().revision;
+        let mut revisions = Revisions::after(source, Known::number(self.revision));
+        while self.revision < last {
+            match revisions.next().await {
+                Ok(Step::Changes(changes)) => self.apply(&changes).await?,
+                Ok(Step::Opened { .. }) => {}
+                Err(error) => return Err(Failure::Refused(error.to_string())),
+            }
+        }
+        self.copy_leases().await?;
+        let hash = self.compare(last).await?;
+        self.leases.renew_all().await?;
+        self.options.say(&format!(
+            "The other cluster has everything up to revision {last}, with HashKV {hash}. Clients can use it now. This cluster \
+             rejects all writes until `alarm disarm`"
+        ))
+    }
+
+    /// Replays one revision.
+    async fn apply(&mut self, changes: &Changes) -> Printed {
+        for event in &changes.events {
+            let lease = event.kv.as_ref().map_or(0, |kv| kv.lease);
+            if lease != 0 && !self.leases.has(lease) {
+                self.copy_lease(lease).await?;
+            }
+        }
+        let write = if changes.events.len() <= self.options.max_txn_ops {
+            Write::Txn(changes.events.iter().map(operation).collect())
+        } else {
+            self.deletion(changes).await?
+        };
+        let found = self.write(&write, changes.revision).await?;
+        if found != changes.revision {
+            return Err(Failure::Refused(format!(
+                "the other cluster is at revision {found}, expected {}: something else writes to it",
+                changes.revision
+            )));
+        }
+        if let Write::Revoke(id) = write {
+            self.leases.forget(id);
+        }
+        self.revision = found;
+        Ok(())
+    }
+
+    /// Sends the write that should create `revision`, and returns the copy's resulting revision.
+    ///
+    /// If the connection breaks, the copy's revision reveals whether the write was executed. If the
+    /// first attempt lands after that check, the retry is a no-op, unless the key has been deleted
+    /// again. In that case the next revision mismatches and the mirror stops.
+    async fn write(&self, write: &Write, revision: i64) -> Result<i64, Failure> {
+        let copy = &self.options.copy;
+        loop {
+            let header = match write {
+                Write::Txn(operations) => {
+                    let (compare, success) = (older(operations, revision), operations.clone());
+                    let request = TxnRequest { compare, success, ..<_>::default() };
+                    copy.call(&request).await.map(|answer| answer.header)
+                }
+                Write::Revoke(id) => {
+                    copy.call(&LeaseRevokeRequest { id: *id }).await.map(|answer| answer.header)
+                }
+            };
+            let found = match header {
+                Err(error) if !error.is_refusal() => {
+                    let read = RangeRequest { key: ALL.into(), ..<_>::default() };
+                    ask(copy, &read).await?.header.unwrap_or_default().revision
+                }
+                header => return Ok(header?.unwrap_or_default().revision),
+            };
+            if found >= revision {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// Builds the write for a revision with too many changes for one transaction, which must have
+    /// deleted ranges or revoked a lease.
+    async fn deletion(&self, changes: &Changes) -> Result<Write, Failure> {
+        let (copy, events) = (&self.options.copy, &changes.events);
+        if let Some(operations) = self.with_ranges(events, 1).await? {
+            return Ok(Write::Txn(operations));
+        }
+        let first = ask(copy, &RangeRequest { key: key(&events[0]), ..<_>::default() }).await?;
+        let id = first.kvs.first().map_or(0, |kv| kv.lease);
+        if id != 0 && events.iter().all(is_delete) {
+            let lease_keys = ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
+            let lease_keys: HashSet<Bytes> = lease_keys.into_iter().collect();
+            if lease_keys == events.iter().map(key).collect::<HashSet<_>>() {
+                return Ok(Write::Revoke(id));
+            }
+        }
+        let operations = self.with_ranges(events, self.options.max_txn_ops).await?;
+        operations.map(Write::Txn).ok_or_else(|| {
+            Failure::Refused(format!(
+                "revision {} has {} changes. --max-txn-ops must be at least that, here and on the other cluster",
+                changes.revision,
+                events.len()
+            ))
+        })
+    }
+
+    /// Converts `events` to operations, merging deleted keys that are adjacent in the copy into
+    /// range deletes. `None` if that takes more than `operations_max`.
+    async fn with_ranges(
+        &self,
+        events: &[Event],
+        operations_max: usize,
+    ) -> Result<Option<Vec<RequestOp>>, Failure> {
+        let puts: BTreeSet<Bytes> = events.iter().filter(|it| !is_delete(it)).map(key).collect();
+        let can_join = |a: &Event, b: &Event| {
+            let keys = key(a)..key(b);
+            is_delete(a) && is_delete(b) && !keys.is_empty() && puts.range(keys).next().is_none()
+        };
+        let mut operations = Vec::new();
+        for mut run in events.chunk_by(can_join) {
+            while !run.is_empty() {
+                if operations.len() == operations_max {
+                    return Ok(None);
+                }
+                let (adjacent, rest) = run.split_at(self.count_adjacent(run).await?);
+                operations.push(match adjacent {
+                    [single] => operation(single),
+                    all => RequestOp { request: Some(Request::RequestDeleteRange(span(all))) },
+                });
+                run = rest;
+            }
+        }
+        Ok(Some(operations))
+    }
+
+    /// Counts the leading keys of the ascending `run` that are adjacent in the copy. At least 1.
+    async fn count_adjacent(&self, run: &[Event]) -> Result<usize, Failure> {
+        // A binary search that tries the whole run first.
+        let (mut low, mut high, mut tried) = (1, run.len(), run.len());
+        while low < high {
+            let DeleteRangeRequest { key, range_end, .. } = span(&run[..tried]);
+            let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
+            match ask(&self.options.copy, &count).await?.count == tried as i64 {
+                true => low = tried,
+                false => high = tried - 1,
+            }
+            tried = (low + high).div_ceil(2);
+        }
+        Ok(low)
+    }
+
+    /// Copies what watches do not report: leases and compactions.
+    async fn tick(&mut self) -> Printed {
+        self.copy_leases().await?;
+        match compacted(&self.options.source).await {
+            Ok(revision) if revision > self.compacted && revision <= self.revision => {
+                self.compact(revision).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn compact(&mut self, revision: i64) -> Printed {
+        let request = CompactionRequest { revision, physical: true };
+        call_unless_done(&self.options.copy, &request, "has been compacted").await?;
+        self.compacted = revision;
+        Ok(())
+    }
+
+    /// Grants leases missing on the copy, and revokes those gone from the source. A lease that
+    /// still has keys is kept until their deletion is replayed.
+    async fn copy_leases(&mut self) -> Printed {
+        let answer = ask(&self.options.source, &LeaseLeasesRequest {}).await?;
+        let source_leases: HashSet<i64> = answer.leases.iter().map(|lease| lease.id).collect();
+        for id in source_leases.iter().filter(|id| !self.leases.has(**id)) {
+            self.copy_lease(*id).await?;
+        }
+        let copy = &self.options.copy;
+        for id in self.leases.ids().into_iter().filter(|id| !source_leases.contains(id)) {
+            if ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
+                self.leases.forget(id);
+                call_unless_done(copy, &LeaseRevokeRequest { id }, "not found").await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_lease(&self, id: i64) -> Printed {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let answer = ask(&self.options.source, &request).await?;
+        let ttl = if answer.granted_ttl > 0 { answer.granted_ttl } else { TTL_S };
+        let request = LeaseGrantRequest { id, ttl };
+        call_unless_done(&self.options.copy, &request, "already exists").await?;
+        self.leases.add(id);
+        Ok(())
+    }
+
+    /// Compares both clusters' hashes at the copy's revision and returns the hash. `newest` is the
+    /// source's latest revision.
+    async fn compare(&mut self, newest: i64) -> Result<u32, Failure> {
+        // At its compacted revision, etcd returns the pre-compaction hash, unless asked for
+        // revision 0 (latest).
+        let at_source = if newest == self.revision { 0 } else { self.revision };
+        for _ in 0..COMPARISONS_MAX {
+            let request = HashKvRequest { revision: at_source };
+            let source = self.options.source.call_patiently(&request).await?;
+            let copy = self.options.copy.call_patiently(&HashKvRequest { revision: 0 }).await?;
+            match source.compact_revision.cmp(&copy.compact_revision) {
+                Ordering::Greater => self.compact(source.compact_revision).await?,
+                Ordering::Less => {
+                    let at = copy.compact_revision;
+                    return Err(Failure::Refused(format!(
+                        "the other cluster is compacted at {at}. Run `compaction {at}` here, so that both can be compared"
+                    )));
+                }
+                Ordering::Equal if source.hash == copy.hash => return Ok(source.hash),
+                Ordering::Equal => {
+                    return Err(Failure::Refused(format!(
+                        "the clusters differ at revision {}: HashKV is {} here and {} there",
+                        self.revision, source.hash, copy.hash
+                    )));
+                }
+            }
+        }
+        let text = "this cluster was compacted during the comparison; try again";
+        Err(Failure::Refused(text.into()))
+    }
+
+    /// Checks that users and roles are unchanged since the copy was made. They are not mirrored.
+    async fn compare_users(&self) -> Printed {
+        let here = ask(&self.options.source, &AuthStatusRequest {}).await?;
+        let there = ask(&self.options.copy, &AuthStatusRequest {}).await?;
+        if (here.enabled, here.auth_revision) == (there.enabled, there.auth_revision) {
+            return Ok(());
+        }
+        let text =
+            "users or roles have changed since the copy was made; make the same changes there";
+        Err(Failure::Refused(text.into()))
+    }
+}
+
+/// Raises or clears the CORRUPT alarm, which blocks all writes and lease expiry.
+async fn fence(client: &Client, action: AlarmAction) -> Printed {
+    let alarm = AlarmType::Corrupt as i32;
+    let request =
+        |action: AlarmAction, member_id| AlarmRequest { action: action.into(), member_id, alarm };
+    if action == AlarmAction::Activate {
+        let member_id = ask(client, &StatusRequest {}).await?.header.unwrap_or_default().member_id;
+        return ask(client, &request(action, member_id)).await.map(drop);
+    }
+    for armed in ask(client, &request(AlarmAction::Get, 0)).await?.alarms {
+        if armed.alarm == alarm {
+            ask(client, &request(action, armed.member_id)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Retries an idempotent request until it succeeds or is rejected.
+pub async fn ask<C: Call>(client: &Client, request: &C) -> Result<C::Answer, Failure> {
+    loop {
+        match client.call(request).await {
+            Err(error) if !error.is_refusal() => sleep(PAUSE).await,
+            answer => return Ok(answer?),
+        }
+    }
+}
+
+/// Like [`ask`], but treats an error ending in `text` as already done.
+async fn call_unless_done<C: Call>(client: &Client, request: &C, text: &str) -> Printed {
+    match ask(client, request).await {
+        Err(Failure::Command { text: found, .. }) if found.ends_with(text) => Ok(()),
+        answer => answer.map(drop),
+    }
+}
+
+/// A write to the copy.
+enum Write {
+    Txn(Vec<RequestOp>),
+    /// Revokes a lease.
+    Revoke(i64),
+}
+
+fn key(event: &Event) -> Bytes {
+    event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default()
+}
+
+/// A delete covering the first through the last event's key.
+fn span(events: &[Event]) -> DeleteRangeRequest {
+    let range_end = [&key(&events[events.len() - 1])[..], &[0]].concat().into();
+    DeleteRangeRequest { key: key(&events[0]), range_end, prev_kv: false }
+}
+
+/// A compare that the first changed key is older than `revision`, which makes retries safe.
+fn older(operations: &[RequestOp], revision: i64) -> Vec<Compare> {
+    let key = operations.iter().find_map(|operation| match &operation.request {
+        Some(Request::RequestPut(put)) => Some(put.key.clone()),
+        Some(Request::RequestDeleteRange(delete)) => Some(delete.key.clone()),
+        _ => None,
+    });
+    let older = |key| Compare {
+        result: CompareResult::Less.into(),
+        target: CompareTarget::Mod.into(),
+        key,
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..<_>::default()
+    };
+    key.map(older).into_iter().collect()
+}
+
+/// The operation that replays a change.
+fn operation(event: &Event) -> RequestOp {
+    let KeyValue { key, value, lease, .. } = event.kv.clone().unwrap_or_default();
+    let request = match is_delete(event) {
+        true => Request::RequestDeleteRange(DeleteRangeRequest { key, ..<_>::default() }),
+        false => Request::RequestPut(PutRequest { key, value, lease, ..<_>::default() }),
+    };
+    RequestOp { request: Some(request) }
+}

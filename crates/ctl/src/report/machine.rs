@@ -1,0 +1,173 @@
+//! Collects diagnostics about this machine and the members running on it.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use cored_config::without_secrets;
+use serde_json::Value;
+
+use crate::failure::Failure;
+
+/// Size of the log tail to include.
+const LOG_BYTES: u64 = 1 << 20;
+
+/// Number of lines to read from the systemd journal.
+const LOG_LINES: &str = "5000";
+
+/// Maximum bytes read from each system file.
+const STATE_BYTES: u64 = 64 << 10;
+
+/// The log field that contains a request's keys.
+const KEYS: &str = "request content";
+
+/// Seconds since the Unix epoch.
+pub fn seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
+}
+
+/// The current time in UTC.
+pub fn time() -> String {
+    let text = output("date", &["-u", "+%Y-%m-%d %H:%M:%S"]);
+    if text.is_empty() { seconds().to_string() } else { text.trim().to_owned() }
+}
+
+/// Describes the kernel, CPUs, memory, load, disks and file systems.
+pub fn state() -> String {
+    let mut text = output("uname", &["-a"]);
+    for path in [
+        "/etc/os-release",
+        "/proc/uptime",
+        "/proc/loadavg",
+        "/proc/pressure/cpu",
+        "/proc/pressure/io",
+        "/proc/pressure/memory",
+        "/proc/meminfo",
+        "/proc/diskstats",
+        "/proc/sys/kernel/io_uring_disabled",
+        "/sys/fs/cgroup/cpu.max",
+        "/sys/fs/cgroup/memory.max",
+        "/proc/cpuinfo",
+    ] {
+        let mut content = Vec::new();
+        let read =
+            File::open(path).and_then(|file| file.take(STATE_BYTES).read_to_end(&mut content));
+        if read.is_ok() {
+            text += &format!("\n== {path}\n{}", String::from_utf8_lossy(&content));
+        }
+    }
+    text + "\n== df\n" + &output("df", &["-hT"])
+}
+
+/// Returns a command's stdout, or an empty string if it cannot be started.
+fn output(program: &str, arguments: &[&str]) -> String {
+    let done = Command::new(program).args(arguments).output();
+    done.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default()
+}
+
+/// Returns the log tails of local processes with these command lines (as redacted by
+/// [`without_secrets`]) and of the files in `more`, with request keys removed. Fails if a file in
+/// `more` cannot be read.
+pub fn logs(
+    command_lines: &[&[String]],
+    more: &[PathBuf],
+) -> Result<Vec<(String, String)>, Failure> {
+    let mut logs = Vec::new();
+    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let path = process.path();
+        let words = fs::read_to_string(path.join("cmdline")).unwrap_or_default();
+        let words: Vec<&str> = words.trim_end_matches('\0').split('\0').collect();
+        let shown = without_secrets(words.iter().map(|word| (*word).to_owned()));
+        if command_lines.iter().any(|line| !line.is_empty() && **line == shown) {
+            let pid = process.file_name().to_string_lossy().into_owned();
+            logs.extend(log_of(&path, &pid, &words).map(|log| (format!("{pid}.txt"), log)));
+        }
+    }
+    for path in more {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        logs.push((name, end_of(path).map_err(Failure::file(path))?));
+    }
+    Ok(logs.into_iter().map(|(name, log)| (name, without_keys(&log))).collect())
+}
+
+/// Finds a process's log: the file named by its flags, its stderr if that is a file, or the systemd
+/// journal.
+fn log_of(process: &Path, pid: &str, words: &[&str]) -> Option<String> {
+    let at = words.iter().position(|word| word.trim_start_matches('-').starts_with("log-outputs"));
+    let outputs =
+        at.and_then(|at| words[at].split_once('=').map(|it| it.1).or(words.get(at + 1).copied()));
+    let files = outputs.into_iter().flat_map(|outputs| outputs.split(','));
+    let files = files.map(|file| process.join("cwd").join(file)).chain([process.join("fd/2")]);
+    let mut found = files.filter(|path| path.is_file()).filter_map(|path| end_of(&path).ok());
+    found.next().or_else(|| {
+        let pid = format!("_PID={pid}");
+        let lines = output("journalctl", &[&pid, "-n", LOG_LINES, "-o", "cat", "--no-pager"]);
+        Some(lines).filter(|lines| !lines.is_empty())
+    })
+}
+
+fn end_of(path: &Path) -> io::Result<String> {
+    let mut file = File::open(path)?;
+    let len = file.metadata()?.len();
+    file.seek(SeekFrom::Start(len.saturating_sub(LOG_BYTES)))?;
+    let mut end = Vec::new();
+    file.take(LOG_BYTES).read_to_end(&mut end)?;
+    Ok(String::from_utf8_lossy(&end).into_owned())
+}
+
+/// Redacts the keys of slow requests, in both log formats.
+fn without_keys(log: &str) -> String {
+    let mut text = String::with_capacity(log.len());
+    for line in log.lines() {
+        match (line.split_once(KEYS), serde_json::from_str::<Value>(line)) {
+            (Some(_), Ok(mut fields)) if fields[KEYS].is_string() => {
+                fields[KEYS] = "…".into();
+                text += &fields.to_string();
+            }
+            (Some((before, _)), _) => text.extend([before, KEYS, " …"]),
+            (None, _) => text += line,
+        }
+        text.push('\n');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_keys_are_redacted_from_logs() {
+        let log = r#"{"msg":"request stats","request content":"key:\"secret\" ","took":"1s"}
+12:00 warn request stats {"took": "1s", "request content": "key:\"secret\" "}
+{"msg":"ready"}
+"#;
+        let expected = r#"{"msg":"request stats","request content":"…","took":"1s"}
+12:00 warn request stats {"took": "1s", "request content …
+{"msg":"ready"}
+"#;
+        assert_eq!(without_keys(log), expected);
+    }
+
+    #[test]
+    fn finds_the_log_of_a_process() {
+        let mut file = tempfile::NamedTempFile::new().expect("a file");
+        io::Write::write_all(&mut file, b"a line\n").expect("written");
+        let stderr = file.reopen().expect("the same file");
+        let mut child =
+            Command::new("sleep").args(["60.25"]).stderr(stderr).spawn().expect("sleep");
+        // The child may be running before its arguments are visible.
+        let arguments = format!("/proc/{}/cmdline", child.id());
+        while fs::read(&arguments).expect("a process").is_empty() {
+            std::thread::yield_now();
+        }
+        let words = ["sleep".to_owned(), "60.25".to_owned()];
+        let logs = logs(&[&words, &[]], &[file.path().to_owned()]);
+        child.kill().expect("it runs");
+        child.wait().expect("it exits");
+        let logs: Vec<String> = logs.expect("readable").into_iter().map(|(_, log)| log).collect();
+        assert_eq!(logs, ["a line\n", "a line\n"]);
+    }
+}

@@ -1,0 +1,196 @@
+//! `snapshot restore`: creates a new member's data directory from a cored or etcd backup. When
+//! restoring from an archive, the later changes are merged into the backup key by key.
+//!
+//! Keys keep their revisions, but the cluster and member IDs are new. Existing files are never
+//! modified.
+
+use std::path::{Path, PathBuf};
+
+use cored_config::Config;
+use cored_disk::restore::{Beginning, Blocks, Restored, restore as make};
+use cored_store::mvcc::VersionRef;
+use cored_store::mvcc::base::BlockRef;
+use cored_store::mvcc::build::{Builder, Sink as _};
+use cored_store::types::{KeyRange, Revision};
+
+use super::archive::Later;
+use super::backup::Backup;
+use super::failure::Failure;
+use super::file::{BackupFile, Kind};
+use super::{etcd, own};
+
+/// Higher revisions are rejected. No real store reaches them, and one that started there could
+/// overflow.
+const REVISION_MAX: Revision = Revision(1 << 62);
+
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// Accepts a backup with a wrong or missing checksum.
+    pub skip_hash_check: bool,
+    /// Added to the revision.
+    pub bump_revision: u64,
+    /// Marks everything up to the increased revision as compacted. Required with `bump_revision`.
+    pub mark_compacted: bool,
+    /// Omits users and roles.
+    pub without_auth: bool,
+    /// `--wal-dir`, which must not exist yet.
+    pub wal_dir: Option<PathBuf>,
+}
+
+/// Creates `config.data_dir` from the backup and the possibly empty `later` changes. Removes the
+/// new directory on failure.
+pub fn restore(
+    file: &BackupFile,
+    later: Later<'_>,
+    config: &Config,
+    options: &Options,
+) -> Result<Restored, Failure> {
+    if (options.bump_revision > 0) != options.mark_compacted {
+        // etcd's message.
+        return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
+    }
+    ensure_unoccupied(config, options)?;
+    if !file.has_checksum() && !options.skip_hash_check {
+        let text = "snapshot missing hash but --skip-hash-check=false";
+        return Err(Failure::Refused(text.into()));
+    }
+    // Different restore points of one archive must yield different clusters.
+    let mark = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
+    let beginning = |backup: &Backup| {
+        let (at, compacted) = (backup.revision, backup.control.compacted);
+        Beginning { at, compacted, control: backup.records(), mark: Some(mark) }
+    };
+    match file.kind() {
+        Kind::Etcd => {
+            let snapshot =
+                etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(file.path()))?;
+            let backup = changed(snapshot.backup.clone(), &later, options)?;
+            make(config, beginning(&backup), |blocks| {
+                from_etcd(file.path(), &snapshot, later, backup.control.compacted, config, blocks)
+            })
+        }
+        Kind::Own => {
+            let snapshot = file.own()?;
+            let backup = changed(snapshot.backup.clone(), &later, options)?;
+            make(config, beginning(&backup), |blocks| match later.is_empty() {
+                true => from_own(file, &snapshot, config, blocks),
+                false => merged(file, &snapshot, later, backup.control.compacted, config, blocks),
+            })
+        }
+    }
+}
+
+fn ensure_unoccupied(config: &Config, options: &Options) -> Result<(), Failure> {
+    let path = &config.data_dir;
+    let is_empty = || std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+    if path.symlink_metadata().is_ok() && !is_empty() {
+        let text = format!("data-dir {path:?} not empty or could not be read");
+        return Err(Failure::Occupied(text));
+    }
+    match &options.wal_dir {
+        Some(path) if path.symlink_metadata().is_ok() => {
+            Err(Failure::Occupied(format!("wal-dir {path:?} exists")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Applies the later changes and the options to the backup's state. Keyless leases that were
+/// revoked after the backup are restored, and expire again.
+fn changed(mut backup: Backup, later: &Later<'_>, options: &Options) -> Result<Backup, Failure> {
+    backup.revision = backup.revision.max(later.revision);
+    for (lease, logged) in later.leases.iter() {
+        if !backup.control.leases.contains(lease) {
+            backup.control.leases.insert(lease, logged);
+        }
+    }
+    if options.without_auth {
+        backup.control.auth = Default::default();
+    }
+    let bumped = backup.bumped(options.bump_revision).filter(|b| b.revision < REVISION_MAX);
+    bumped.ok_or_else(|| Failure::Refused("the resulting revision is too large".into()))
+}
+
+fn from_etcd(
+    path: &Path,
+    snapshot: &etcd::Snapshot<'_>,
+    later: Later<'_>,
+    compacted: Revision,
+    config: &Config,
+    blocks: &mut Blocks,
+) -> Result<Vec<BlockRef>, Failure> {
+    let mut by_key = snapshot.by_key().map_err(Failure::etcd(path))?;
+    build(later, compacted, config, blocks, |versions| {
+        by_key.next_into(versions);
+        Ok(())
+    })
+}
+
+fn merged(
+    file: &BackupFile,
+    snapshot: &own::Snapshot,
+    later: Later<'_>,
+    compacted: Revision,
+    config: &Config,
+    blocks: &mut Blocks,
+) -> Result<Vec<BlockRef>, Failure> {
+    let all = KeyRange::all();
+    let mut cursor = snapshot.base().cursor(&all);
+    build(later, compacted, config, blocks, |versions| {
+        versions.clear();
+        if let Some(key) = cursor.peek().map_err(Failure::own(file.path()))? {
+            versions.extend(key.versions());
+            cursor.advance();
+        }
+        Ok(())
+    })
+}
+
+/// Builds blocks by merging `later` with the backup's keys. `next` yields each key's versions in
+/// key order, and no versions at the end.
+fn build<'a>(
+    mut later: Later<'a>,
+    compacted: Revision,
+    config: &Config,
+    blocks: &mut Blocks,
+    mut next: impl FnMut(&mut Vec<VersionRef<'a>>) -> Result<(), Failure>,
+) -> Result<Vec<BlockRef>, Failure> {
+    let mut builder = Builder::new(blocks, compacted);
+    let (mut backup_versions, mut versions) = (Vec::new(), Vec::new());
+    next(&mut backup_versions)?;
+    loop {
+        let key = backup_versions.first().map(|version| version.key);
+        let first = match (key, later.key()) {
+            (Some(key), Some(changed)) => key.min(changed),
+            (key, changed) => match key.or(changed) {
+                Some(key) => key,
+                None => break,
+            },
+        };
+        versions.clear();
+        if key == Some(first) {
+            versions.append(&mut backup_versions);
+            next(&mut backup_versions)?;
+        }
+        if later.key() == Some(first) {
+            later.next_into(&mut versions);
+        }
+        builder.add(first, &versions).map_err(Failure::file(&config.data_dir))?;
+    }
+    builder.finish().map_err(Failure::file(&config.data_dir))
+}
+
+fn from_own(
+    file: &BackupFile,
+    snapshot: &own::Snapshot,
+    config: &Config,
+    blocks: &mut Blocks,
+) -> Result<Vec<BlockRef>, Failure> {
+    let mut rows = Vec::new();
+    for block in snapshot.blocks() {
+        let (mut row, bytes) = block.map_err(Failure::own(file.path()))?;
+        (row.file, row.offset) = blocks.block(bytes).map_err(Failure::file(&config.data_dir))?;
+        rows.push(row);
+    }
+    Ok(rows)
+}

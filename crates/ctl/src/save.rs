@@ -1,0 +1,26 @@
+//! `snapshot save`: downloads a backup from a running cored or etcd member.
+//!
+//! The file gets its final name only once it is complete, verified and durable.
+
+use std::path::Path;
+
+use cored_net::client::snapshot::{self, Error, Format};
+
+use super::client::Client;
+use super::failure::Failure;
+use super::file;
+
+/// Downloads a backup to `path`, replacing any existing file. Returns the server's storage version,
+/// which is empty for older servers.
+pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String, Failure> {
+    let (part, file) = file::begin(path)?;
+    let version = snapshot::download(client, format, &file).await.map_err(|error| match error {
+        Error::Server(source) => {
+            Failure::Server { endpoint: client.settings().endpoints.join(","), source }
+        }
+        Error::File(error) => Failure::file(part.path())(error),
+        Error::Damaged(why) => Failure::Damaged { path: path.to_owned(), why },
+    })?;
+    part.finish()?;
+    Ok(version)
+}

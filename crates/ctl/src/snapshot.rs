@@ -1,0 +1,227 @@
+//! Argument parsing for `snapshot`. The work is done in `save`, `status`, `restore` and `verify`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use cored_config::Stop;
+use cored_net::client::snapshot::Format;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use crate::archive::{Later, Moment, When};
+use crate::failure::{Code, Failure};
+use crate::file::BackupFile;
+use crate::flags::Context;
+use crate::kv::exactly;
+use crate::print::Printed;
+use crate::{Name, restore, save, status, verify};
+
+/// Manages backups.
+#[derive(Subcommand, Debug)]
+pub enum Snapshot {
+    /// Saves a backup of a running member to FILE, in etcd's format.
+    Save {
+        /// The file to create.
+        #[arg(value_name = "FILE")]
+        words: Vec<PathBuf>,
+        /// Use cored's native format, which is faster for a large store but unreadable by etcd.
+        #[arg(long)]
+        native: bool,
+    },
+    /// Verifies a backup and shows its revision, key count and size.
+    Status {
+        /// The backup file.
+        #[arg(value_name = "FILE")]
+        words: Vec<PathBuf>,
+    },
+    /// Creates a new member's data directory from a cored or etcd backup, or from an archive.
+    Restore(Box<Restore>),
+    /// Verifies every byte of a backup or of a stopped member's data directory.
+    Verify(Verify),
+}
+
+impl Snapshot {
+    pub async fn run(self, context: Context, name: Name) -> Printed {
+        let out = &context.out;
+        match self {
+            Snapshot::Save { words, native } => {
+                let [file] = exactly(&words, "snapshot save expects one argument <filename>")?;
+                let client = context.client()?;
+                if let [_, _, ..] = &client.settings().endpoints[..] {
+                    let endpoints = client.settings().endpoints.join(" ");
+                    let text = "snapshot must be requested to one selected node, not multiple";
+                    return Err(Failure::bad_args(format!("{text} [{endpoints}]")));
+                }
+                let format = if native { Format::Native } else { Format::Etcd };
+                let save = save::save(&client, format, file);
+                let saved = match context.has_command_timeout() {
+                    true => tokio::time::timeout(client.settings().command_timeout, save).await,
+                    false => Ok(save.await),
+                };
+                let timed_out = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
+                let version = saved.map_err(timed_out)??;
+                out.line(format_args!("Snapshot saved at {}", file.display()))?;
+                match version.as_str() {
+                    "" => Ok(()),
+                    version => out.line(format_args!("Server version {version}")),
+                }
+            }
+            Snapshot::Status { words } => {
+                let [file] = exactly(&words, "snapshot status requires exactly one argument")?;
+                let shown = status::status(file)?.show(out.format());
+                out.bytes(shown.ok_or_else(|| out.unsupported())?.as_bytes())
+            }
+            Snapshot::Restore(restore) => {
+                let text = restore.run()?;
+                // etcdutl prints nothing.
+                match name {
+                    Name::Coredctl => out.line(format_args!("{text}")),
+                    Name::Etcdctl | Name::Etcdutl => Ok(()),
+                }
+            }
+            Snapshot::Verify(Verify { path, wal_dir }) => {
+                out.bytes(verify::verify(&path, wal_dir.as_deref())?.as_bytes())
+            }
+        }
+    }
+}
+
+/// Creates a data directory from a backup.
+#[derive(Args, Debug)]
+pub struct Restore {
+    /// The backup file.
+    #[arg(required_unless_present = "archive")]
+    file: Option<PathBuf>,
+    /// Restore from a `coredctl archive` directory instead of a backup file.
+    #[arg(long, value_name = "DIR", conflicts_with = "file")]
+    archive: Option<PathBuf>,
+    /// Restore the archive to this time, such as 2026-12-24T02:15:00Z [default: latest].
+    #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "archive")]
+    at: Option<i64>,
+    /// Restore the archive to this revision.
+    #[arg(long, requires = "archive", conflicts_with = "at")]
+    revision: Option<i64>,
+    /// The directory to create [default: NAME.etcd].
+    #[arg(long)]
+    data_dir: Option<String>,
+    /// WAL directory, if not in the data directory. It must not exist.
+    #[arg(long)]
+    wal_dir: Option<String>,
+    /// The member's name.
+    #[arg(long)]
+    name: Option<String>,
+    /// The members of the new cluster, as name=URL,…
+    #[arg(long)]
+    initial_cluster: Option<String>,
+    /// A token that distinguishes clusters with the same members.
+    #[arg(long)]
+    initial_cluster_token: Option<String>,
+    /// The peer URLs to advertise.
+    #[arg(long)]
+    initial_advertise_peer_urls: Option<String>,
+    /// Number of lanes. It cannot be changed later.
+    #[arg(long)]
+    lanes: Option<String>,
+    /// Accept a file without a valid checksum, such as one copied from an etcd data directory.
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Increase the revision by this amount, so that it exceeds any that clients have seen.
+    #[arg(long, default_value_t = 0)]
+    bump_revision: u64,
+    /// Mark everything up to the increased revision as compacted. Required with --bump-revision.
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Do not restore users and roles.
+    #[arg(long)]
+    without_auth: bool,
+    /// Accepted for compatibility with etcdutl; has no effect.
+    #[arg(long, hide = true)]
+    initial_memory_map_size: Option<u64>,
+}
+
+/// Verifies a backup or a data directory.
+#[derive(Args, Debug)]
+pub struct Verify {
+    /// The backup file or data directory.
+    path: PathBuf,
+    /// WAL directory, if not in the data directory.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+}
+
+impl Restore {
+    fn run(self) -> Result<String, Failure> {
+        // Use the server's flag parser, to get the same defaults and errors.
+        let flags = [
+            ("name", &self.name),
+            ("data-dir", &self.data_dir),
+            ("wal-dir", &self.wal_dir),
+            ("initial-cluster", &self.initial_cluster),
+            ("initial-cluster-token", &self.initial_cluster_token),
+            ("initial-advertise-peer-urls", &self.initial_advertise_peer_urls),
+            ("lanes", &self.lanes),
+        ];
+        let flag = |(name, value): (&str, &Option<String>)| {
+            value.as_ref().map(|value| format!("--{name}={value}"))
+        };
+        let given: Vec<String> = flags.into_iter().filter_map(flag).collect();
+        let (config, _) =
+            cored_config::read(given, [], cored_os::cpus().len()).map_err(|stop| match stop {
+                Stop::Print(text) | Stop::Usage(text) => Failure::bad_args(text.trim_end()),
+                Stop::Invalid(error) => Failure::bad_args(error.to_string()),
+            })?;
+        let moment = match &self.archive {
+            Some(path) => Some(Moment::find(
+                path,
+                match (self.at, self.revision) {
+                    (Some(time_ms), _) => When::Time(time_ms),
+                    (_, Some(revision)) => When::Revision(revision),
+                    (None, None) => When::End,
+                },
+            )?),
+            None => None,
+        };
+        let snapshot = moment.as_ref().map(|moment| &moment.snapshot).or(self.file.as_ref());
+        let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
+        let later = moment.as_ref().map_or(Ok(Later::default()), Moment::later)?;
+        let options = restore::Options {
+            skip_hash_check: self.skip_hash_check,
+            bump_revision: self.bump_revision,
+            mark_compacted: self.mark_compacted,
+            without_auth: self.without_auth,
+            wal_dir: self.wal_dir.map(PathBuf::from),
+        };
+        let restored = restore::restore(&file, later, &config, &options)?;
+        let (data_dir, cluster, member) =
+            (config.data_dir.display(), restored.cluster, restored.member);
+        let at = moment.map_or(String::new(), |moment| format!("revision {}, ", moment.revision));
+        Ok(format!("Restored into {data_dir}: {at}cluster {cluster:x}, member {member:x}"))
+    }
+}
+
+/// Parses an RFC 3339 time into Unix milliseconds.
+fn time_ms(text: &str) -> Result<i64, String> {
+    let time = OffsetDateTime::parse(text, &Rfc3339)
+        .map_err(|_| "expected a time such as 2026-12-24T02:15:00Z")?;
+    Ok((time.unix_timestamp_nanos() / 1_000_000) as i64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rfc_3339_times_are_parsed() {
+        let times = [
+            ("1970-01-01T00:00:00Z", Some(0)),
+            ("2000-02-29T00:00:00.25Z", Some(951_782_400_250)),
+            ("2026-12-23T22:15:00-04:00", Some(1_798_078_500_000)),
+            ("2026-12-24", None),
+            ("2026-12-24T02:15:00", None),
+            ("2026-12-24T02:15:00é", None),
+        ];
+        for (text, ms) in times {
+            assert_eq!(time_ms(text).ok(), ms, "{text}");
+        }
+    }
+}

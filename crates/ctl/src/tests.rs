@@ -1,0 +1,389 @@
+//! Tests for converting, restoring and verifying backups.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use cored_config::Config;
+use cored_disk::restore::Restored;
+use cored_engine::checkpoint_format::{Manifest, Snapshot};
+use cored_engine::replay::CheckpointState;
+use cored_store::mvcc::base::Base;
+use cored_store::mvcc::build::{Builder, Memory};
+use cored_store::redo::Auth;
+use cored_store::types::{KeyRange, Revision};
+use sha2::{Digest as _, Sha256};
+use tempfile::TempDir;
+
+use super::archive::Later;
+use super::backup::Backup;
+use super::failure::Failure;
+use super::file::{BackupFile, Kind};
+use super::print::Format;
+use super::restore::{Options, restore as restore_with};
+use super::status::status;
+use super::verify::verify;
+use super::{bbolt, etcd};
+
+/// The HashKV of the member that the etcd fixture was taken from.
+const HASH_KV: u32 = 1_266_446_069;
+const REVISION: Revision = Revision(21);
+const COMPACTED: Revision = Revision(14);
+
+fn of_etcd() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../disk/src/backup/fixtures/etcd-3.7.snap")
+}
+
+fn restore(file: &BackupFile, config: &Config, options: &Options) -> Result<Restored, Failure> {
+    restore_with(file, Later::default(), config, options)
+}
+
+fn temporary() -> TempDir {
+    tempfile::tempdir().expect("a temporary directory")
+}
+
+/// The etcd fixture, converted to a cored backup.
+fn of_cored() -> Vec<u8> {
+    cored_backup_with(|_| ())
+}
+
+/// Like [`of_cored`], with `change` applied to everything but the keys.
+fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
+    let file = BackupFile::open(&of_etcd()).expect("a backup");
+    let snapshot = etcd::Snapshot::open(file.bytes()).expect("valid");
+    let (mut memory, mut versions) = (Memory::new(0), Vec::new());
+    let mut builder = Builder::new(&mut memory, COMPACTED);
+    let mut by_key = snapshot.by_key().expect("valid");
+    while let Some(key) = by_key.next_into(&mut versions) {
+        builder.add(key, &versions).expect("memory");
+    }
+    let blocks = builder.finish().expect("memory");
+    let mut backup = snapshot.backup.clone();
+    change(&mut backup);
+    let manifest = Manifest {
+        number: 7,
+        cluster: 8,
+        member: 9,
+        at: REVISION,
+        compacted: COMPACTED,
+        cuts: Vec::new(),
+        control: backup.records(),
+        blocks,
+    };
+    let placed = Snapshot::of(&manifest);
+    let mut stream = placed.head();
+    for (from, to) in manifest.blocks.iter().zip(&placed.manifest.blocks) {
+        stream.resize(to.offset as usize, 0);
+        stream.extend_from_slice(&memory.bytes[from.offset as usize..][..from.len as usize]);
+    }
+    stream.resize(placed.bytes as usize, 0);
+    stream
+}
+
+/// Converts a cored backup to etcd's format, as a member does with its checkpoint.
+fn convert(from: &Path, to: &Path) {
+    let snapshot = BackupFile::open(from).and_then(|file| file.own()).expect("a backup");
+    let fill = |file: &mut bbolt::Writer<'_>| {
+        let versions = snapshot.base().history(&[KeyRange::all()], Revision::ZERO, REVISION);
+        etcd::write(file, &snapshot.backup, versions.map(|version| Ok(version.expect("valid"))))
+    };
+    let mut bytes = Vec::new();
+    bbolt::Layout::of(fill).and_then(|layout| layout.write(&mut bytes, fill)).expect("memory");
+    fs::write(to, with_checksum(bytes)).expect("written");
+}
+
+fn with_checksum(mut stream: Vec<u8>) -> Vec<u8> {
+    let sum = Sha256::digest(&stream);
+    stream.extend_from_slice(&sum);
+    stream
+}
+
+fn flags(data_dir: &Path) -> Config {
+    let flags = ["--name=m1".to_owned(), format!("--data-dir={}", data_dir.display())];
+    cored_config::read(flags, [], 2).expect("flags").0
+}
+
+fn without_auth() -> Options {
+    Options { without_auth: true, ..Options::default() }
+}
+
+/// Reads the checkpoint in a data directory.
+fn found(data_dir: &Path) -> (Manifest, Base) {
+    let directory = data_dir.join("member/checkpoint");
+    let manifest = fs::read(directory.join("000000000001.manifest")).expect("a manifest");
+    let manifest = Manifest::decode(&manifest).expect("valid");
+    let blocks = fs::read(directory.join("000000000001.blocks")).expect("blocks");
+    let files = BTreeMap::from([(1, Arc::new(blocks) as cored_store::mvcc::base::Mapped)]);
+    let base = Base::open(manifest.at, manifest.blocks.clone(), files).expect("valid");
+    base.touch(&KeyRange::all()).expect("valid");
+    (manifest, base)
+}
+
+#[test]
+fn a_cored_backup_is_summarized_converted_and_restored() {
+    let directory = temporary();
+    let path = directory.path().join("own.snap");
+    fs::write(&path, with_checksum(of_cored())).expect("written");
+    assert_eq!(BackupFile::open(&path).expect("a backup").kind(), Kind::Own);
+    let summary = status(&path).expect("valid");
+    assert_eq!((summary.hash, summary.revision, summary.keys), (HASH_KV, REVISION, 13));
+    assert!(summary.show(Format::Simple).is_some_and(|text| text.ends_with(", cored-1\n")));
+
+    // Converting to etcd's format loses nothing.
+    let converted = directory.path().join("etcd.snap");
+    convert(&path, &converted);
+    assert_eq!(status(&converted).expect("valid").keys, 13);
+    let (file, original) = (BackupFile::open(&converted), BackupFile::open(&of_etcd()));
+    let (file, original) = (file.expect("a backup"), original.expect("a backup"));
+    let back = etcd::Snapshot::open(file.bytes()).expect("valid");
+    let original = etcd::Snapshot::open(original.bytes()).expect("valid");
+    let auth = &original.backup.control.auth;
+    assert!(auth.users().count() > 0 && auth.roles().count() > 0);
+    assert_eq!(back.backup, original.backup);
+    let above = |snapshot: &etcd::Snapshot<'_>| -> Vec<String> {
+        let versions = snapshot.versions().map(|version| version.expect("valid"));
+        versions.filter(|v| v.modified > COMPACTED).map(|v| format!("{v:?}")).collect()
+    };
+    assert_eq!(above(&back), above(&original));
+
+    // All three files can be restored.
+    let mut members = Vec::new();
+    for (number, path) in [path, converted, of_etcd()].iter().enumerate() {
+        let data_dir = directory.path().join(number.to_string());
+        let file = BackupFile::open(path).expect("a backup");
+        let restored = restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
+        let (manifest, base) = found(&data_dir);
+        assert_eq!((manifest.at, manifest.compacted), (REVISION, COMPACTED));
+        assert_eq!((manifest.cluster, manifest.member), (restored.cluster, restored.member));
+        assert_eq!((base.live(), manifest.cuts.len()), (13, 2));
+        let backup = Backup::of_control(&manifest.control, REVISION, COMPACTED).expect("valid");
+        assert_eq!(backup, original.backup);
+        members.push(restored);
+    }
+    assert!(members[0] != members[1] && members[1] != members[2]);
+}
+
+#[test]
+fn leases_keep_their_granted_and_remaining_ttl() {
+    let directory = temporary();
+    let path = directory.path().join("b.snap");
+    let mut expected = Vec::new();
+    let stream = cored_backup_with(|backup| {
+        let leases = &mut backup.control.leases;
+        let all: Vec<_> = leases.iter().collect();
+        assert!(all.len() > 1 && all[1].1.ttl_s > 5);
+        leases.set_left(all[0].0, 0);
+        leases.set_left(all[1].0, 5);
+        expected = leases.iter().collect();
+    });
+    fs::write(&path, with_checksum(stream)).expect("written");
+    let converted = directory.path().join("etcd.snap");
+    convert(&path, &converted);
+    for path in [path, converted] {
+        let data_dir = path.with_extension("d");
+        let file = BackupFile::open(&path).expect("a backup");
+        restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
+        let checkpoint = CheckpointState::of(&found(&data_dir).0).expect("valid");
+        let leases: Vec<_> = checkpoint.control.leases.iter().collect();
+        assert_eq!(leases, expected, "{path:?}");
+    }
+}
+
+#[test]
+fn authentication_is_restored_or_omitted() {
+    let directory = temporary();
+    let path = directory.path().join("own.snap");
+    let enabled = Auth { enabled: true, revision: 9, ..Auth::default() };
+    fs::write(
+        &path,
+        with_checksum(cored_backup_with(|backup| {
+            Arc::make_mut(&mut backup.control.auth).apply(&enabled);
+        })),
+    )
+    .expect("written");
+    let file = BackupFile::open(&path).expect("a backup");
+    let data_dir = directory.path().join("d");
+    restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
+    let control = found(&data_dir).0.control;
+    let backup = Backup::of_control(&control, REVISION, COMPACTED).expect("valid");
+    assert!(backup.control.auth.is_enabled() && backup.control.auth.users().count() == 2);
+    let data_dir = directory.path().join("e");
+    restore(&file, &flags(&data_dir), &without_auth()).expect("restored");
+    let control = found(&data_dir).0.control;
+    let backup = Backup::of_control(&control, REVISION, COMPACTED).expect("valid");
+    assert!(backup.control.auth.is_empty() && !backup.control.leases.is_empty(), "{backup:?}");
+    let converted = directory.path().join("etcd.snap");
+    convert(&path, &converted);
+    let converted = BackupFile::open(&converted).expect("a backup");
+    let auth = etcd::Snapshot::open(converted.bytes()).expect("valid").backup.control.auth;
+    assert!(auth.is_enabled() && auth.users().count() == 2, "{auth:?}");
+}
+
+#[test]
+fn a_bumped_revision_is_marked_compacted() {
+    let directory = temporary();
+    let file = BackupFile::open(&of_etcd()).expect("a backup");
+    let options = Options { bump_revision: 1000, mark_compacted: true, ..without_auth() };
+    let data_dir = directory.path().join("d");
+    restore(&file, &flags(&data_dir), &options).expect("restored");
+    let (manifest, base) = found(&data_dir);
+    assert_eq!((manifest.at, manifest.compacted), (Revision(1021), Revision(1021)));
+    assert_eq!((base.keys(), base.versions(), base.live()), (13, 13, 13));
+    let backup = Backup::of_control(&manifest.control, manifest.at, Revision::ZERO);
+    assert_eq!(backup.expect("valid").control.compacted, Revision(1021));
+
+    for bump_revision in [1 << 62, u64::MAX] {
+        let options = Options { bump_revision, ..options.clone() };
+        let error = restore(&file, &flags(&directory.path().join("e")), &options);
+        assert!(matches!(error, Err(Failure::Refused(_))), "{error:?}");
+    }
+}
+
+#[test]
+fn cluster_id_depends_on_the_restored_state() {
+    let file = BackupFile::open(&of_etcd()).expect("a backup");
+    let cluster = |options: Options| {
+        let directory = temporary();
+        restore(&file, &flags(directory.path()), &options).expect("restored").cluster
+    };
+    let bump = |bump_revision| Options { bump_revision, mark_compacted: true, ..<_>::default() };
+    let all = || [Options::default(), without_auth(), bump(1), bump(2)].map(cluster);
+    assert_eq!(all(), all());
+    assert_eq!(std::collections::BTreeSet::from(all()).len(), 4);
+}
+
+#[test]
+fn restore_never_overwrites_existing_files() {
+    let directory = temporary();
+    let file = BackupFile::open(&of_etcd()).expect("a backup");
+    let empty = directory.path().join("empty");
+    fs::create_dir(&empty).expect("made");
+    let full = directory.path().join("full");
+    fs::create_dir(&full).expect("made");
+    fs::write(full.join("x"), "x").expect("written");
+
+    let data_dir = directory.path().join("d");
+    let refused = |data_dir: &Path, options: &Options| {
+        let error = restore(&file, &flags(data_dir), options).expect_err("rejected");
+        (error.code(), error.to_string())
+    };
+    let (code, text) = refused(&full, &without_auth());
+    assert!(code == 15 && text.ends_with("not empty or could not be read"), "{text}");
+    let (code, text) = refused(&full.join("x"), &without_auth());
+    assert!(code == 15 && text.ends_with("not empty or could not be read"), "{text}");
+    let wal_dir = Options { wal_dir: Some(full.clone()), ..without_auth() };
+    let (code, text) = refused(&data_dir, &wal_dir);
+    assert!(code == 15 && text.starts_with("wal-dir") && text.ends_with("exists"), "{text}");
+    let (code, text) = refused(&data_dir, &Options { bump_revision: 1, ..without_auth() });
+    assert_eq!((code, text.as_str()), (128, "--mark-compacted required if --revision-bump > 0"));
+    let (code, text) = refused(&data_dir, &Options { mark_compacted: true, ..without_auth() });
+    assert_eq!((code, text.as_str()), (128, "--mark-compacted required if --revision-bump > 0"));
+    restore(&file, &flags(&empty), &without_auth()).expect("an empty directory is allowed");
+}
+
+#[test]
+fn restore_rejects_a_missing_or_wrong_checksum() {
+    let directory = temporary();
+    let data_dir = directory.path().join("d");
+    let path = directory.path().join("b.snap");
+    let whole = fs::read(of_etcd()).expect("read");
+    for (kind, intact) in [("etcd", whole[..whole.len() - 32].to_vec()), ("cored", of_cored())] {
+        fs::write(&path, &intact).expect("written");
+        let file = BackupFile::open(&path).expect("a backup");
+        let error = restore(&file, &flags(&data_dir), &without_auth()).expect_err("rejected");
+        let text = error.to_string();
+        assert_eq!(text, "snapshot missing hash but --skip-hash-check=false", "{kind}");
+        status(&path).expect("status needs no checksum");
+
+        let mut wrong = with_checksum(intact.clone());
+        *wrong.last_mut().expect("a byte") ^= 1;
+        fs::write(&path, &wrong).expect("written");
+        let file = BackupFile::open(&path).expect("a backup");
+        let error = restore(&file, &flags(&data_dir), &without_auth()).expect_err("rejected");
+        assert_eq!(error.code(), 19, "{kind}: {error}");
+        assert!(error.to_string().contains("expected sha256"), "{kind}: {error}");
+        assert!(!data_dir.exists());
+        let skip = Options { skip_hash_check: true, ..without_auth() };
+        restore(&file, &flags(&data_dir), &skip).expect("nothing else is wrong");
+        fs::remove_dir_all(&data_dir).expect("removed");
+    }
+}
+
+/// Even without the file checksum, the per-section checksums detect all corruption outside the zero
+/// padding.
+#[test]
+fn corruption_in_a_cored_backup_is_detected() {
+    let directory = temporary();
+    let (path, data_dir) = (directory.path().join("b"), directory.path().join("d"));
+    let intact = of_cored();
+    let zeros = |at: usize| {
+        let rest = &intact[at..];
+        rest[..rest.len().min(8)].iter().all(|byte| *byte == 0)
+    };
+    let mut accepted = 0;
+    for at in (0..intact.len()).step_by(37) {
+        let mut damaged = intact.clone();
+        damaged[at] ^= 1 << (at % 8);
+        fs::write(&path, &damaged).expect("written");
+        let Ok(file) = BackupFile::open(&path) else { continue };
+        match file.own().map(|snapshot| snapshot.check()) {
+            Ok(Ok(())) => {
+                assert!(zeros(at.saturating_sub(4)), "byte {at}");
+                accepted += 1;
+            }
+            _ => {
+                let skip = Options { skip_hash_check: true, ..without_auth() };
+                let error = restore(&file, &flags(&data_dir), &skip).expect_err("corrupt");
+                assert!([16, 19].contains(&error.code()), "byte {at}: {error}");
+                assert!(!data_dir.exists(), "byte {at}");
+            }
+        }
+    }
+    assert!(accepted < intact.len() / 37 / 2, "{accepted}");
+    for len in [8, 100, 4096, 5000, intact.len() - 4096, intact.len() - 1] {
+        fs::write(&path, &intact[..len]).expect("written");
+        let file = BackupFile::open(&path).expect("the magic bytes are intact");
+        let error = file.own().expect_err("truncated");
+        assert_eq!(error.code(), 19, "{len}: {error}");
+    }
+}
+
+#[test]
+fn backups_and_data_directories_are_verified() {
+    let directory = temporary();
+    let data_dir = directory.path().join("d");
+    let file = BackupFile::open(&of_etcd()).expect("a backup");
+    restore(&file, &flags(&data_dir), &without_auth()).expect("restored");
+    let summary = verify(&data_dir, None).expect("valid");
+    assert!(
+        summary.contains("checkpoint at revision 21: 13 keys in 1 blocks, sound\n"),
+        "{summary}"
+    );
+    assert!(verify(&of_etcd(), None).expect("valid").ends_with("its checksum is right\n"));
+
+    for (name, step, code) in [
+        ("checkpoint/000000000001.blocks", 97, 19),
+        ("checkpoint/000000000001.manifest", 7, 19),
+        ("identity", 5, 15),
+    ] {
+        let path = data_dir.join("member").join(name);
+        let intact = fs::read(&path).expect("read");
+        // The zero padding after the last block is not checked.
+        let end = intact.len() - intact.iter().rev().take_while(|byte| **byte == 0).count();
+        for at in (0..end).step_by(step) {
+            let mut damaged = intact.clone();
+            damaged[at] ^= 1 << (at % 8);
+            fs::write(&path, &damaged).expect("written");
+            let error = verify(&data_dir, None).expect_err("corrupt");
+            // A corrupt version field can look like a newer release's.
+            assert!(error.code() == code || error.code() == 16, "{name} {at}: {error}");
+        }
+        fs::remove_file(&path).expect("removed");
+        verify(&data_dir, None).expect_err("missing");
+        fs::write(&path, &intact).expect("written");
+    }
+    verify(&data_dir, None).expect("as before");
+    assert_eq!(verify(directory.path(), None).expect_err("not a data directory").code(), 15);
+    assert_eq!(verify(&directory.path().join("none"), None).expect_err("nothing").code(), 14);
+}

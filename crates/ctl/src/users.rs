@@ -1,0 +1,464 @@
+//! The `auth`, `user` and `role` commands.
+
+use std::io::Read as _;
+
+use bytes::Bytes;
+use clap::{ArgAction, Args, Subcommand};
+use cored_proto::authpb::permission::Type;
+use cored_proto::authpb::{Permission, UserAddOptions};
+use cored_proto::etcdserverpb::*;
+use cored_store::types::prefix_end;
+
+use crate::client::{Client, Error};
+use crate::failure::Failure;
+use crate::flags::Context;
+use crate::kv::{OPEN, exactly};
+use crate::print::{Format, Printed, Printer};
+use crate::{go, terminal};
+
+/// Manages authentication.
+#[derive(Subcommand, Debug)]
+pub enum Auth {
+    /// Enables authentication. The root user must exist.
+    Enable {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Disables authentication.
+    Disable {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Shows whether authentication is enabled.
+    Status {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+}
+
+impl Auth {
+    pub async fn run(self, context: Context) -> Printed {
+        let (name, words) = match &self {
+            Auth::Enable { words } => ("enable", words),
+            Auth::Disable { words } => ("disable", words),
+            Auth::Status { words } => ("status", words),
+        };
+        let [] = exactly(words, &format!("auth {name} command does not accept any arguments"))?;
+        let (client, out) = (context.client()?, &context.out);
+        match self {
+            Auth::Enable { .. } => {
+                enable(&client).await?;
+                out.line(format_args!("Authentication Enabled"))
+            }
+            Auth::Disable { .. } => {
+                client.call(&AuthDisableRequest {}).await?;
+                out.line(format_args!("Authentication Disabled"))
+            }
+            Auth::Status { .. } => {
+                let answer = client.call(&AuthStatusRequest {}).await?;
+                match out.format() {
+                    Format::Simple => {
+                        out.line(format_args!("Authentication Status: {}", answer.enabled))?;
+                        out.line(format_args!("AuthRevision: {}", answer.auth_revision))
+                    }
+                    _ => out.message(&answer),
+                }
+            }
+        }
+    }
+}
+
+/// Enables authentication, first granting the root role to the root user if needed.
+async fn enable(client: &Client) -> Result<(), Error> {
+    let root = || "root".to_owned();
+    match client.call(&AuthEnableRequest {}).await {
+        Err(Error::Status { message, .. })
+            if message == "etcdserver: root user does not have root role" =>
+        {
+            match client.call(&AuthRoleAddRequest { name: root() }).await {
+                Err(Error::Status { message, .. })
+                    if message == "etcdserver: role name already exists" => {}
+                added => drop(added?),
+            }
+            let request = AuthUserGrantRoleRequest { user: root(), role: root() };
+            client.call(&request).await?;
+            client.call(&AuthEnableRequest {}).await.map(drop)
+        }
+        enabled => enabled.map(drop),
+    }
+}
+
+/// Manages users.
+#[derive(Subcommand, Debug)]
+pub enum User {
+    /// Creates a user.
+    Add {
+        /// User name and optional password. Prompts for the password if it is omitted.
+        #[arg(value_name = "NAME[:PASSWORD]")]
+        words: Vec<String>,
+        /// Set to false to read the password from standard input without prompting.
+        #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
+            require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
+        interactive: bool,
+        /// The new user's password.
+        #[arg(long, default_value = "", hide_default_value = true, value_name = "PASSWORD")]
+        new_user_password: String,
+        /// Create the user without a password, for certificate authentication.
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Deletes a user.
+    Delete {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+    },
+    /// Shows a user's roles.
+    Get {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+        /// Also show each role's permissions.
+        #[arg(long)]
+        detail: bool,
+    },
+    /// Lists all users.
+    List {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Changes a user's password.
+    Passwd {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+        /// Set to false to read the password from standard input without prompting.
+        #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
+            require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
+        interactive: bool,
+    },
+    /// Grants a role to a user.
+    GrantRole {
+        #[arg(value_name = "NAME ROLE")]
+        words: Vec<String>,
+    },
+    /// Revokes a role from a user.
+    RevokeRole {
+        #[arg(value_name = "NAME ROLE")]
+        words: Vec<String>,
+    },
+}
+
+impl User {
+    pub async fn run(self, context: Context) -> Printed {
+        const NEEDS: &str = "requires user name as its argument";
+        let out = &context.out;
+        match self {
+            User::Add { words, interactive, new_user_password, no_password } => {
+                let [word] = exactly(&words, &format!("user add command {NEEDS}"))?;
+                let (name, password) = match word.split_once(':') {
+                    _ if no_password => (word.clone(), String::new()),
+                    _ if !new_user_password.is_empty() => (word.clone(), new_user_password),
+                    Some(("", _)) => {
+                        return Err(Failure::bad_args("empty user name is not allowed"));
+                    }
+                    Some((name, password)) => (name.to_owned(), password.to_owned()),
+                    None => (word.clone(), new_password(word, interactive)?),
+                };
+                let options = Some(UserAddOptions { no_password });
+                let text = format!("User {name} created");
+                let request =
+                    AuthUserAddRequest { name, password, options, hashed_password: String::new() };
+                let answer = context.client()?.call(&request).await?;
+                out.done(format_args!("{text}"), answer.header.as_ref(), &answer)
+            }
+            User::Delete { words } => {
+                let [name] = exactly(&words, &format!("user delete command {NEEDS}"))?;
+                let request = AuthUserDeleteRequest { name: name.clone() };
+                let answer = context.client()?.call(&request).await?;
+                out.done(format_args!("User {name} deleted"), answer.header.as_ref(), &answer)
+            }
+            User::Get { words, detail } => {
+                let [name] = exactly(&words, &format!("user get command {NEEDS}"))?;
+                let client = context.client()?;
+                let answer = client.call(&AuthUserGetRequest { name: name.clone() }).await?;
+                if detail {
+                    out.line(format_args!("User: {name}"))?;
+                    for role in answer.roles {
+                        out.line(format_args!(""))?;
+                        let answer =
+                            client.call(&AuthRoleGetRequest { role: role.clone() }).await?;
+                        show_role(out, &role, &answer)?;
+                    }
+                    return Ok(());
+                }
+                match out.format() {
+                    Format::Simple => {
+                        let roles: String =
+                            answer.roles.iter().map(|role| format!(" {role}")).collect();
+                        out.line(format_args!("User: {name}\nRoles:{roles}"))
+                    }
+                    _ => out.message(&answer),
+                }
+            }
+            User::List { words } => {
+                let [] = exactly(&words, "user list command requires no arguments")?;
+                let answer = context.client()?.call(&AuthUserListRequest {}).await?;
+                match out.format() {
+                    Format::Simple => {
+                        answer.users.iter().try_for_each(|user| out.line(format_args!("{user}")))
+                    }
+                    _ => out.message(&answer),
+                }
+            }
+            User::Passwd { words, interactive } => {
+                let [name] = exactly(&words, &format!("user passwd command {NEEDS}"))?;
+                let password = new_password(name, interactive)?;
+                let (name, hashed_password) = (name.clone(), String::new());
+                let request = AuthUserChangePasswordRequest { name, password, hashed_password };
+                let answer = context.client()?.call(&request).await?;
+                out.done(format_args!("Password updated"), answer.header.as_ref(), &answer)
+            }
+            User::GrantRole { words } => {
+                let text = "user grant command requires user name and role name as its argument";
+                let [user, role] = exactly(&words, text)?;
+                let request = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
+                let answer = context.client()?.call(&request).await?;
+                let text = format_args!("Role {role} is granted to user {user}");
+                out.done(text, answer.header.as_ref(), &answer)
+            }
+            User::RevokeRole { words } => {
+                let text = "user revoke-role requires user name and role name as its argument";
+                let [name, role] = exactly(&words, text)?;
+                let request = AuthUserRevokeRoleRequest { name: name.clone(), role: role.clone() };
+                let answer = context.client()?.call(&request).await?;
+                let text = format_args!("Role {role} is revoked from user {name}");
+                out.done(text, answer.header.as_ref(), &answer)
+            }
+        }
+    }
+}
+
+/// Prompts twice for a new password, or reads it from standard input.
+fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
+    if !is_interactive {
+        let mut text = String::new();
+        std::io::stdin().lock().read_to_string(&mut text)?;
+        return Ok(text.split_whitespace().next().unwrap_or_default().to_owned());
+    }
+    let password = terminal::ask(&format!("Password of {name}: "))?;
+    if password.is_empty() {
+        return Err(Failure::bad_args("empty password"));
+    }
+    let again = terminal::ask(&format!("Type password of {name} again for confirmation: "))?;
+    if password != again {
+        return Err(Failure::bad_args("given passwords are different"));
+    }
+    Ok(password)
+}
+
+/// The keys that a permission covers.
+#[derive(Args, Debug)]
+pub struct Keys {
+    /// Apply to all keys with the prefix KEY.
+    #[arg(long)]
+    prefix: bool,
+    /// Apply to KEY and all keys after it.
+    #[arg(long)]
+    from_key: bool,
+}
+
+/// Manages roles.
+#[derive(Subcommand, Debug)]
+pub enum Role {
+    /// Creates a role.
+    Add {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+    },
+    /// Deletes a role.
+    Delete {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+    },
+    /// Shows a role's permissions.
+    Get {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+    },
+    /// Lists all roles.
+    List {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Grants a permission to a role.
+    GrantPermission {
+        /// The role, the permission type (read, write or readwrite), and a key or range.
+        #[arg(value_name = "NAME TYPE KEY [RANGE_END]")]
+        words: Vec<String>,
+        #[command(flatten)]
+        keys: Keys,
+    },
+    /// Revokes a permission from a role.
+    RevokePermission {
+        /// The role, and the permission's key or range.
+        #[arg(value_name = "NAME KEY [RANGE_END]")]
+        words: Vec<String>,
+        #[command(flatten)]
+        keys: Keys,
+    },
+}
+
+impl Role {
+    pub async fn run(self, context: Context) -> Printed {
+        const NEEDS: &str = "command requires role name as its argument";
+        let out = &context.out;
+        match self {
+            Role::Add { words } => {
+                let [name] = exactly(&words, &format!("role add {NEEDS}"))?;
+                let request = AuthRoleAddRequest { name: name.clone() };
+                let answer = context.client()?.call(&request).await?;
+                out.done(format_args!("Role {name} created"), answer.header.as_ref(), &answer)
+            }
+            Role::Delete { words } => {
+                let [role] = exactly(&words, &format!("role delete {NEEDS}"))?;
+                let request = AuthRoleDeleteRequest { role: role.clone() };
+                let answer = context.client()?.call(&request).await?;
+                out.done(format_args!("Role {role} deleted"), answer.header.as_ref(), &answer)
+            }
+            Role::Get { words } => {
+                let [role] = exactly(&words, &format!("role get {NEEDS}"))?;
+                let request = AuthRoleGetRequest { role: role.clone() };
+                show_role(out, role, &context.client()?.call(&request).await?)
+            }
+            Role::List { words } => {
+                let [] = exactly(&words, "role list command requires no arguments")?;
+                let answer = context.client()?.call(&AuthRoleListRequest {}).await?;
+                match out.format() {
+                    Format::Simple => {
+                        answer.roles.iter().try_for_each(|role| out.line(format_args!("{role}")))
+                    }
+                    Format::Fields => {
+                        out.header(answer.header.as_ref())?;
+                        let quoted = |role: &String| format!(" {}", go::quoted(role.as_bytes()));
+                        let roles: String = answer.roles.iter().map(quoted).collect();
+                        out.line(format_args!("\"Roles\" :{roles}"))
+                    }
+                    _ => out.message(&answer),
+                }
+            }
+            Role::GrantPermission { words, keys } => {
+                let [name, kind, words @ ..] = &words[..] else { return Err(too_few_to_grant()) };
+                let kind = match kind.to_uppercase().as_str() {
+                    _ if words.is_empty() => return Err(too_few_to_grant()),
+                    "READ" => Type::Read,
+                    "WRITE" => Type::Write,
+                    "READWRITE" => Type::Readwrite,
+                    _ => return Err(Failure::bad_args(format!("invalid permission type: {kind}"))),
+                };
+                let (key, range_end) = range(words, &keys)?;
+                let perm = Some(Permission { perm_type: kind.into(), key, range_end });
+                let request = AuthRoleGrantPermissionRequest { name: name.clone(), perm };
+                let answer = context.client()?.call(&request).await?;
+                out.done(format_args!("Role {name} updated"), answer.header.as_ref(), &answer)
+            }
+            Role::RevokePermission { words, keys } => {
+                let [role, words @ ..] = &words[..] else { return Err(too_few_to_revoke()) };
+                let shown = words.first().ok_or_else(too_few_to_revoke)?;
+                let (key, range_end) = range(words, &keys)?;
+                let text = match &range_end[..] {
+                    b"" => format!("Permission of key {shown} is revoked from role {role}"),
+                    OPEN => {
+                        let text = "is revoked from role";
+                        format!("Permission of range [{shown}, <open ended> {text} {role}")
+                    }
+                    end => {
+                        let end = String::from_utf8_lossy(end);
+                        format!("Permission of range [{shown}, {end}) is revoked from role {role}")
+                    }
+                };
+                let role = role.clone();
+                let request = AuthRoleRevokePermissionRequest { role, key, range_end };
+                let answer = context.client()?.call(&request).await?;
+                out.done(format_args!("{text}"), answer.header.as_ref(), &answer)
+            }
+        }
+    }
+}
+
+fn too_few_to_grant() -> Failure {
+    let text =
+        "role grant command requires role name, permission type, and key [endkey] as its argument";
+    Failure::bad_args(text)
+}
+
+fn too_few_to_revoke() -> Failure {
+    let text = "role revoke-permission command requires role name and key [endkey] as its argument";
+    Failure::bad_args(text)
+}
+
+/// Returns a permission's range. An end of a single zero byte is unbounded.
+fn range(words: &[String], keys: &Keys) -> Result<(Bytes, Bytes), Failure> {
+    let key: Bytes = words[0].clone().into();
+    if keys.prefix && keys.from_key {
+        return Err(Failure::bad_args("--from-key and --prefix flags are mutually exclusive"));
+    }
+    let end = match words.get(1) {
+        // Keys cannot be empty, so an empty one means the first key.
+        _ if key.is_empty() => {
+            let end = if keys.prefix || keys.from_key { OPEN } else { b"" };
+            return Ok((OPEN.into(), end.into()));
+        }
+        Some(_) if keys.prefix || keys.from_key => {
+            let flag = if keys.prefix { "--prefix" } else { "--from-key" };
+            return Err(Failure::bad_args(format!("unexpected endkey argument with {flag} flag")));
+        }
+        Some(end) => end.clone().into(),
+        None if keys.prefix => prefix_end(&key).into(),
+        None if keys.from_key => OPEN.into(),
+        None => Bytes::new(),
+    };
+    Ok((key, end))
+}
+
+fn show_role(out: &Printer, role: &str, answer: &AuthRoleGetResponse) -> Printed {
+    match out.format() {
+        Format::Simple => {
+            out.line(format_args!("Role {role}"))?;
+            for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
+                out.line(format_args!("{title}"))?;
+                if role == "root" && answer.perm.is_empty() {
+                    out.line(format_args!("\t[, <open ended>"))?;
+                }
+                let is_shown = |permission: &&Permission| {
+                    [kind, Type::Readwrite].contains(&permission.perm_type())
+                };
+                for permission in answer.perm.iter().filter(is_shown) {
+                    out.text(&permission_line(permission))?;
+                }
+            }
+            Ok(())
+        }
+        Format::Fields => {
+            out.header(answer.header.as_ref())?;
+            answer.perm.iter().try_for_each(|permission| {
+                let kind = permission.perm_type().as_str_name();
+                out.line(format_args!("\"PermType\" :  {kind}"))?;
+                out.line(format_args!("\"Key\" : {}", go::quoted(&permission.key)))?;
+                out.line(format_args!("\"RangeEnd\" : {}", go::quoted(&permission.range_end)))
+            })
+        }
+        _ => out.message(answer),
+    }
+}
+
+fn permission_line(Permission { key, range_end, .. }: &Permission) -> Vec<u8> {
+    let parts: &[&[u8]] = match &range_end[..] {
+        b"" => &[b"\t", key],
+        OPEN => &[b"\t[", key, b", <open ended>"],
+        end => &[b"\t[", key, b", ", end, b")"],
+    };
+    let mut line = parts.concat();
+    if !key.is_empty() && !range_end.is_empty() && prefix_end(key) == **range_end {
+        line.extend([&b" (prefix "[..], key, b")"].concat());
+    }
+    line.push(b'\n');
+    line
+}

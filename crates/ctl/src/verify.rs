@@ -1,0 +1,24 @@
+//! `snapshot verify`: checks every byte of a backup or of a data directory.
+
+use std::path::Path;
+
+use cored_disk::verify::verify as data_directory;
+
+use super::failure::Failure;
+use super::file::BackupFile;
+use super::print::Format;
+use super::status::status;
+
+/// Verifies a backup or a stopped member's data directory, and returns a summary or the first
+/// error. `wal_dir` overrides the WAL location. Little of an etcd backup can be verified without
+/// its checksum.
+pub fn verify(path: &Path, wal_dir: Option<&Path>) -> Result<String, Failure> {
+    if path.is_dir() {
+        return Ok(data_directory(path, wal_dir)?.to_string());
+    }
+    let file = BackupFile::open(path)?;
+    let summary =
+        status(path)?.show(Format::Simple).expect("the simple format is always supported");
+    let checksum = if file.has_checksum() { "its checksum is right" } else { "it has no checksum" };
+    Ok(format!("{summary}sound, {checksum}\n"))
+}

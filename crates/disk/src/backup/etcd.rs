@@ -1,0 +1,394 @@
+//! Reads and writes the buckets of etcd 3.4 to 3.7 snapshots.
+//!
+//! ```text
+//! bucket           key                              value
+//! key              revision key                     mvccpb.KeyValue; a tombstone has only the key
+//! meta             scheduledCompactRev              revision key of the last compaction that was requested
+//!                  finishedCompactRev               revision key of the last compaction that was completed
+//!                  consistent_index, term           big-endian u64: the last applied log entry (term: since 3.5)
+//!                  confState                        JSON of the voters (since 3.5); replaced on restore
+//!                  storageVersion                   "3.6.0" (since 3.6)
+//! lease            id, big-endian                   leasepb.Lease
+//! alarm            etcdserverpb.AlarmMember         empty
+//! auth             authEnabled                      one byte, 0 or 1
+//!                  authRevision                     big-endian u64
+//! authUsers        name                             authpb.User
+//! authRoles        name                             authpb.Role
+//! members          id in hex                        JSON; replaced on restore
+//! members_removed  id in hex                        "removed"
+//! cluster          clusterVersion, downgrade        text (since 3.5)
+//!
+//! revision key     offset  size  field
+//!                       0     8  main   big-endian revision
+//!                       8     1  '_'
+//!                       9     8  sub    big-endian index within the revision
+//!                      17     1  't'    tombstones only
+//! ```
+//!
+//! A restore with a revision bump leaves an entry with an empty value at the new revision. It is
+//! not a key version, but it determines the store revision.
+
+mod keys;
+#[cfg(test)]
+mod tests;
+mod write;
+
+pub use keys::ByKey;
+pub use write::write;
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use cored_engine::control_state::{Alarms, ControlState};
+use cored_proto::etcdserverpb::{AlarmMember, Member};
+use cored_store::lease::{self, Logged};
+use cored_store::mvcc::{Position, TOMBSTONE, VersionRef};
+use cored_store::redo::{Auth, Changes, Control};
+use cored_store::types::{LeaseId, Revision};
+use prost::Message;
+
+use super::Backup;
+use super::bbolt::{self, Bucket, Database, Entries, Entry};
+use super::key_value;
+
+/// The storage version of written backups. etcd 3.6 and 3.7 accept it; older releases do not read
+/// it.
+const STORAGE_VERSION: &str = "3.6.0";
+/// etcd's maximum lease TTL, in seconds.
+const TTL_MAX: i64 = 9_000_000_000;
+
+/// An error reading an etcd snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    File(#[from] bbolt::Error),
+    #[error("not a backup of etcd: no bucket {0:?}")]
+    NoBucket(&'static str),
+    #[error("bucket {bucket:?}, corrupt at byte {at}: {why}")]
+    Entry {
+        bucket: &'static str,
+        /// File offset of the entry's key.
+        at: u64,
+        why: &'static str,
+    },
+}
+
+/// An open etcd snapshot. Keys are read on demand.
+#[derive(Debug)]
+pub struct Snapshot<'a> {
+    database: Database<'a>,
+    keys: Bucket<'a>,
+    pub backup: Backup,
+    /// The storage version, which exists since etcd 3.6.
+    pub version: Option<String>,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Reads everything except the keys. `bytes` is the file without its trailing checksum.
+    pub fn open(bytes: &'a [u8]) -> Result<Snapshot<'a>, Error> {
+        let database = Database::open(bytes)?;
+        let keys = database.bucket(b"key")?.ok_or(Error::NoBucket("key"))?;
+        let meta = database.bucket(b"meta")?.ok_or(Error::NoBucket("meta"))?;
+        let mut compacted = Revision::NEVER;
+        let mut version = None;
+        for entry in meta.entries() {
+            let entry = entry?;
+            match entry.key {
+                // A scheduled compaction applies even if it never finished.
+                b"scheduledCompactRev" | b"finishedCompactRev" => {
+                    let (position, _) = position(entry.value)
+                        .ok_or_else(|| wrong("meta", &entry, "not a revision"))?;
+                    compacted = compacted.max(position.0);
+                }
+                b"storageVersion" => {
+                    version = Some(String::from_utf8_lossy(entry.value).into_owned());
+                }
+                _ => {}
+            }
+        }
+        let revision = compacted.max(Revision::FIRST);
+        let (leases, alarms, auth) = (leases(&database)?, alarms(&database)?, auth(&database)?);
+        let mut control = ControlState::default();
+        (control.compacted, control.leases, control.alarms) = (compacted, leases, alarms);
+        control.change(&Control::Auth(auth));
+        let backup = Backup { revision, control };
+        let mut snapshot = Snapshot { database, keys, backup, version };
+        snapshot.backup.revision = revision.max(snapshot.newest()?);
+        Ok(snapshot)
+    }
+
+    /// Iterates over all versions in revision order, including tombstones.
+    #[must_use]
+    pub fn versions(&self) -> Versions<'a> {
+        Versions { entries: self.keys.entries(), previous: (Revision::ZERO, 0) }
+    }
+
+    /// Sorts all versions by key. Needs memory for the keys, plus 24 bytes per version.
+    pub fn by_key(&self) -> Result<ByKey<'a>, Error> {
+        ByKey::new(self)
+    }
+
+    /// Validates every page and every key version.
+    pub fn check(&self) -> Result<(), Error> {
+        self.database.check()?;
+        self.versions().try_for_each(|version| version.map(drop))
+    }
+
+    /// Computes the hash and key count that `etcdutl snapshot status` reports: a checksum over the
+    /// entries of all buckets, and the number of live keys. Needs memory for one pointer per key.
+    pub fn digest(&self) -> Result<(u32, u64), Error> {
+        let mut hash = 0;
+        let mut live = HashSet::new();
+        for bucket in self.database.root().entries() {
+            let bucket = bucket?;
+            hash = crc32c::crc32c_append(hash, bucket.key);
+            for entry in bucket.bucket(&self.database)?.entries() {
+                let entry = entry?;
+                hash = crc32c::crc32c_append(hash, entry.key);
+                hash = crc32c::crc32c_append(hash, entry.value);
+                if bucket.key == b"key" {
+                    // etcdutl counts the placeholder entry of a revision bump as an empty key.
+                    let key = version(&entry)?.map_or(&[][..], |version| version.key);
+                    match key_position(&entry)? {
+                        (_, true) => live.remove(key),
+                        (_, false) => live.insert(key),
+                    };
+                }
+            }
+        }
+        Ok((hash, live.len() as u64))
+    }
+
+    /// The revision of the last entry, or 0 if there is none. The store revision is higher if a
+    /// compaction has removed later entries.
+    pub fn newest(&self) -> Result<Revision, Error> {
+        let newest = self.keys.last()?.as_ref().map(key_position).transpose()?;
+        Ok(newest.map_or(Revision::ZERO, |(position, _)| position.0))
+    }
+
+    /// The index of the last Raft entry that etcd applied to the file, or 0 if none is recorded.
+    pub fn consistent_index(&self) -> Result<u64, Error> {
+        let index = |entry: &Entry<'_>| match entry.key {
+            b"consistent_index" => <[u8; 8]>::try_from(entry.value)
+                .map(u64::from_be_bytes)
+                .map_err(|_| wrong("meta", entry, "not a number")),
+            _ => Ok(0),
+        };
+        Ok(each(&self.database, b"meta", index)?.into_iter().max().unwrap_or(0))
+    }
+
+    /// The membership, including learners.
+    pub fn members(&self) -> Result<Vec<Member>, Error> {
+        each(&self.database, b"members", |entry| {
+            parse_member(entry.value).ok_or_else(|| wrong("members", entry, "not a member"))
+        })
+    }
+
+    #[must_use]
+    pub fn database(&self) -> &Database<'a> {
+        &self.database
+    }
+}
+
+/// An iterator over key versions in revision order. Stops after the first error.
+#[derive(Debug)]
+pub struct Versions<'a> {
+    entries: Entries<'a>,
+    previous: Position,
+}
+
+impl<'a> Versions<'a> {
+    /// The next version and the entry that it was read from.
+    fn next_entry(&mut self) -> Option<Result<(Entry<'a>, VersionRef<'a>), Error>> {
+        loop {
+            let entry = match self.entries.next()? {
+                Ok(entry) => entry,
+                Err(error) => return Some(Err(error.into())),
+            };
+            let found = version(&entry).and_then(|found| self.pass(&entry, found));
+            match found {
+                Ok(None) => {}
+                Ok(Some(version)) => return Some(Ok((entry, version))),
+                Err(error) => {
+                    self.entries.end();
+                    return Some(Err(error));
+                }
+            }
+        }
+    }
+
+    /// Checks that positions strictly ascend. Entry order does not guarantee this: a put and a
+    /// tombstone at the same position have different revision keys.
+    fn pass(
+        &mut self,
+        entry: &Entry<'_>,
+        found: Option<VersionRef<'a>>,
+    ) -> Result<Option<VersionRef<'a>>, Error> {
+        if let Some(version) = &found {
+            let previous = std::mem::replace(&mut self.previous, version.position());
+            if previous >= self.previous {
+                return Err(wrong("key", entry, "a put and a delete have the same position"));
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl<'a> Iterator for Versions<'a> {
+    type Item = Result<VersionRef<'a>, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        Some(self.next_entry()?.map(|(_, version)| version))
+    }
+}
+
+/// Parses the JSON in which etcd stores a member. Client URLs are left out.
+#[must_use]
+pub fn parse_member(json: &[u8]) -> Option<Member> {
+    let json: serde_json::Value = serde_json::from_slice(json).ok()?;
+    let urls = json["peerURLs"].as_array().into_iter().flatten();
+    Some(Member {
+        id: json["id"].as_u64()?,
+        name: json["name"].as_str().unwrap_or_default().to_owned(),
+        peer_ur_ls: urls.map(|url| url.as_str().map(str::to_owned)).collect::<Option<_>>()?,
+        client_ur_ls: Vec::new(),
+        is_learner: json["isLearner"] == true,
+    })
+}
+
+fn wrong(bucket: &'static str, entry: &Entry<'_>, why: &'static str) -> Error {
+    Error::Entry { bucket, at: entry.at, why }
+}
+
+/// Parses a revision key into its position and tombstone flag.
+fn position(key: &[u8]) -> Option<(Position, bool)> {
+    let (main, rest) = key.split_first_chunk::<8>()?;
+    let (sub, suffix) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
+    let tombstone = match suffix {
+        [] => false,
+        [TOMBSTONE] => true,
+        _ => return None,
+    };
+    let main = i64::try_from(u64::from_be_bytes(*main)).ok()?;
+    let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
+    Some(((Revision(main), sub), tombstone))
+}
+
+fn key_position(entry: &Entry<'_>) -> Result<(Position, bool), Error> {
+    match position(entry.key) {
+        Some((position, tombstone)) if position.0 > Revision::ZERO => Ok((position, tombstone)),
+        _ => Err(wrong("key", entry, "not a revision")),
+    }
+}
+
+/// Decodes an entry. Returns `None` for the placeholder entry of a revision bump.
+fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
+    let ((modified, sub), tombstone) = key_position(entry)?;
+    if entry.value.is_empty() && !tombstone {
+        return Ok(None);
+    }
+    let found = key_value::decode(entry.value)
+        .ok_or_else(|| wrong("key", entry, "the value is not an mvccpb.KeyValue"))?;
+    let version = VersionRef { modified, sub, ..found };
+    if version.key.is_empty() {
+        return Err(wrong("key", entry, "a version without a key"));
+    }
+    if tombstone {
+        return Ok(Some(self::tombstone(&version)));
+    }
+    if found.modified != modified {
+        return Err(wrong("key", entry, "key and value disagree on the revision"));
+    }
+    if version.version < 1 || version.create < Revision::FIRST || version.create > modified {
+        return Err(wrong("key", entry, "invalid version or create revision"));
+    }
+    Ok(Some(version))
+}
+
+/// Normalizes a tombstone to the store's form, which keeps only the key and position.
+fn tombstone<'a>(version: &VersionRef<'a>) -> VersionRef<'a> {
+    let (create, lease) = (Revision::ZERO, LeaseId::NONE);
+    VersionRef { value: &[], create, version: 0, lease, ..*version }
+}
+
+/// `leasepb.Lease`, which is not part of the API.
+#[derive(Clone, PartialEq, prost::Message)]
+struct LeaseRecord {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl: i64,
+    #[prost(int64, tag = "3")]
+    remaining: i64,
+}
+
+fn leases(database: &Database<'_>) -> Result<lease::Table, Error> {
+    let mut leases = lease::Table::default();
+    each(database, b"lease", |entry| {
+        let record = LeaseRecord::decode(entry.value).ok();
+        let record = record.filter(|record| {
+            let named = record.id != 0 && entry.key == record.id.to_be_bytes();
+            named && record.ttl <= TTL_MAX
+        });
+        let LeaseRecord { id, ttl, remaining } =
+            record.ok_or_else(|| wrong("lease", entry, "invalid lease record"))?;
+        // As in etcd, the TTL is at least one second.
+        let ttl_s = ttl.max(1);
+        leases.insert(LeaseId(id), Logged { ttl_s, left_s: remaining.clamp(0, ttl_s) });
+        Ok(())
+    })?;
+    Ok(leases)
+}
+
+fn alarms(database: &Database<'_>) -> Result<Alarms, Error> {
+    let mut alarms = Alarms::default();
+    each(database, b"alarm", |entry| {
+        let record =
+            AlarmMember::decode(entry.key).map_err(|_| wrong("alarm", entry, "not an alarm"))?;
+        // etcd stores arbitrary alarm types. Skip those that cored uses internally.
+        if !cored_store::redo::is_internal_alarm(record.alarm) {
+            alarms.set(record.alarm, record.member_id, true);
+        }
+        Ok(())
+    })?;
+    Ok(alarms)
+}
+
+fn auth(database: &Database<'_>) -> Result<Auth, Error> {
+    let mut auth = Auth::default();
+    each(database, b"auth", |entry| {
+        match (entry.key, entry.value) {
+            (b"authEnabled", [enabled]) => auth.enabled = *enabled == 1,
+            (b"authRevision", revision) => {
+                let revision = revision.try_into().map(u64::from_be_bytes);
+                auth.revision = revision.map_err(|_| wrong("auth", entry, "not a number"))?;
+            }
+            _ => {}
+        }
+        Ok(())
+    })?;
+    auth.users = named(database, "authUsers")?;
+    auth.roles = named(database, "authRoles")?;
+    Ok(auth)
+}
+
+/// Decodes a bucket of users or roles.
+fn named<T: Message + Default>(
+    database: &Database<'_>,
+    bucket: &'static str,
+) -> Result<Changes<T>, Error> {
+    each(database, bucket.as_bytes(), |entry| {
+        let record = T::decode(entry.value).map_err(|_| wrong(bucket, entry, "not a record"))?;
+        Ok((Bytes::copy_from_slice(entry.key), Some(record)))
+    })
+}
+
+/// Maps `read` over a bucket's entries. A missing bucket counts as empty.
+fn each<'a, T>(
+    database: &Database<'a>,
+    bucket: &[u8],
+    mut read: impl FnMut(&Entry<'a>) -> Result<T, Error>,
+) -> Result<Vec<T>, Error> {
+    let Some(bucket) = database.bucket(bucket)? else { return Ok(Vec::new()) };
+    bucket.entries().map(|entry| read(&entry?)).collect()
+}

@@ -1,0 +1,79 @@
+//! Sorts the versions in an etcd snapshot by key.
+//!
+//! etcd stores versions in revision order. To sort them, all keys are copied into one buffer, with
+//! one row per version. Values stay in the file.
+
+use cored_store::mvcc::{REVISION_KEY_BYTES, TOMBSTONE, VersionRef};
+
+use super::{Error, Snapshot, position};
+use crate::backup::key_value;
+
+/// A cursor over a snapshot's versions, grouped by key. See [`Snapshot::by_key`].
+#[derive(Debug)]
+pub struct ByKey<'a> {
+    /// The whole file.
+    bytes: &'a [u8],
+    keys: Vec<u8>,
+    /// Sorted by key, then by position.
+    rows: Vec<Row>,
+    next: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Row {
+    /// Offset of the key in `keys`.
+    key_at: u64,
+    /// File offset of the entry: the revision key, followed by the value.
+    entry_at: u64,
+    key_bytes: u32,
+    entry_bytes: u32,
+}
+
+impl<'a> ByKey<'a> {
+    pub(super) fn new(snapshot: &Snapshot<'a>) -> Result<ByKey<'a>, Error> {
+        let (mut keys, mut rows) = (Vec::new(), Vec::new());
+        let mut versions = snapshot.versions();
+        while let Some((entry, version)) = versions.next_entry().transpose()? {
+            // Each length fits in 32 bits, but their sum may not.
+            let entry_bytes = u32::try_from(entry.key.len() + entry.value.len())
+                .map_err(|_| super::wrong("key", &entry, "entry exceeds 4 GiB"))?;
+            let (key_at, entry_at) = (keys.len() as u64, entry.at);
+            let key_bytes = version.key.len() as u32;
+            rows.push(Row { key_at, entry_at, key_bytes, entry_bytes });
+            keys.extend_from_slice(version.key);
+        }
+        let key = |row: &Row| &keys[row.key_at as usize..][..row.key_bytes as usize];
+        // The sort is stable, so the versions of a key keep their order.
+        rows.sort_by(|a, b| key(a).cmp(key(b)));
+        Ok(ByKey { bytes: snapshot.database.bytes(), keys, rows, next: 0 })
+    }
+
+    /// Returns the next key, and fills `versions` with all its versions, oldest first.
+    pub fn next_into(&mut self, versions: &mut Vec<VersionRef<'a>>) -> Option<&[u8]> {
+        versions.clear();
+        let first = *self.rows.get(self.next)?;
+        let of_one_key = |row: &&Row| self.key(row) == self.key(&first);
+        let count = self.rows[self.next..].iter().take_while(of_one_key).count();
+        for row in &self.rows[self.next..self.next + count] {
+            versions.push(self.version(row));
+        }
+        self.next += count;
+        Some(self.key(&first))
+    }
+
+    fn key(&self, row: &Row) -> &[u8] {
+        &self.keys[row.key_at as usize..][..row.key_bytes as usize]
+    }
+
+    fn version(&self, row: &Row) -> VersionRef<'a> {
+        let entry = &self.bytes[row.entry_at as usize..][..row.entry_bytes as usize];
+        // A tombstone's revision key has one extra byte, which cannot be the first byte of a
+        // `KeyValue`.
+        let is_tombstone = entry.get(REVISION_KEY_BYTES) == Some(&TOMBSTONE);
+        let (place, value) = entry.split_at(REVISION_KEY_BYTES + usize::from(is_tombstone));
+        let ((modified, sub), _) = position(place).expect("the same bytes were read before");
+        let version = key_value::decode(value).expect("the same bytes were read before");
+        let version = VersionRef { modified, sub, ..version };
+        if is_tombstone { super::tombstone(&version) } else { version }
+    }
+}

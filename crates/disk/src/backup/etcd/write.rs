@@ -1,0 +1,95 @@
+//! Writes a backup in etcd's format: the buckets of a bbolt file.
+
+use std::io;
+
+use cored_store::lease::Logged;
+use cored_store::mvcc::{VersionRef, revision_key};
+use cored_store::types::{LeaseId, Revision};
+use prost::Message as _;
+
+use super::{LeaseRecord, STORAGE_VERSION};
+use crate::backup::Backup;
+use crate::backup::bbolt::Writer;
+
+/// Writes all of etcd's buckets to `file`. Fails with [`io::ErrorKind::InvalidInput`] unless
+/// `versions` is in revision order.
+pub fn write<'v>(
+    file: &mut Writer<'_>,
+    backup: &Backup,
+    versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
+) -> io::Result<()> {
+    keys(file, versions)?;
+    let control = &backup.control;
+    meta(file, control.compacted)?;
+    let mut sorted: Vec<_> = control.leases.iter().collect();
+    sorted.sort_by_key(|(lease, _)| lease.0 as u64);
+    let mut leases = file.bucket("lease");
+    for (LeaseId(id), Logged { ttl_s, left_s }) in sorted {
+        let record = LeaseRecord { id, ttl: ttl_s, remaining: left_s };
+        leases.put(&id.to_be_bytes(), &record.encode_to_vec())?;
+    }
+    leases.finish()?;
+    let mut alarms: Vec<_> = control.alarms.of(0).map(|alarm| alarm.encode_to_vec()).collect();
+    alarms.sort();
+    bucket(file, "alarm", alarms.iter().map(|record| (record.as_slice(), &[][..])))?;
+    let auth = &control.auth;
+    let (enabled, revision) = ([u8::from(auth.is_enabled())], auth.revision().to_be_bytes());
+    bucket(file, "auth", [(&b"authEnabled"[..], &enabled[..]), (b"authRevision", &revision)])?;
+    let users: Vec<_> = auth.users().map(|user| (&user.name, user.encode_to_vec())).collect();
+    let roles: Vec<_> = auth.roles().map(|role| (&role.name, role.encode_to_vec())).collect();
+    for (name, records) in [("authUsers", users), ("authRoles", roles)] {
+        bucket(file, name, records.iter().map(|(name, record)| (&name[..], &record[..])))?;
+    }
+    // Left empty: a restore creates a new membership, and the new cluster negotiates its own
+    // version.
+    ["members", "members_removed", "cluster"].iter().try_for_each(|name| bucket(file, name, []))
+}
+
+fn keys<'v>(
+    file: &mut Writer<'_>,
+    versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
+) -> io::Result<()> {
+    let (mut keys, mut value) = (file.bucket("key"), Vec::new());
+    for version in versions {
+        let version = version?;
+        if keys.is_measured() {
+            // Avoid touching the value, which may not be in memory.
+            value.resize(version.value_len(), 0);
+        } else {
+            value.clear();
+            version.put_value(&mut value);
+        }
+        let (key, len) = revision_key(version.position(), version.is_tombstone());
+        keys.put(&key[..len], &value)?;
+    }
+    keys.finish()
+}
+
+fn meta(file: &mut Writer<'_>, compacted: Revision) -> io::Result<()> {
+    let one = 1u64.to_be_bytes();
+    let (compacted_at, len) = revision_key((compacted, 0), false);
+    let compacted_at = &compacted_at[..len];
+    let mut entries = vec![
+        (&b"consistent_index"[..], &one[..]),
+        (b"finishedCompactRev", compacted_at),
+        (b"scheduledCompactRev", compacted_at),
+        (b"storageVersion", STORAGE_VERSION.as_bytes()),
+        (b"term", &one),
+    ];
+    if compacted == Revision::NEVER {
+        entries.retain(|(name, _)| !name.ends_with(b"CompactRev"));
+    }
+    bucket(file, "meta", entries)
+}
+
+fn bucket<'e>(
+    file: &mut Writer<'_>,
+    name: &str,
+    entries: impl IntoIterator<Item = (&'e [u8], &'e [u8])>,
+) -> io::Result<()> {
+    let mut bucket = file.bucket(name);
+    for (key, value) in entries {
+        bucket.put(key, value)?;
+    }
+    bucket.finish()
+}

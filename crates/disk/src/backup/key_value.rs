@@ -1,0 +1,56 @@
+//! A zero-copy decoder for `mvccpb.KeyValue`.
+
+use cored_store::mvcc::VersionRef;
+use cored_store::types::{LeaseId, Revision};
+
+/// Tag of the key, which is the first field.
+const KEY: u64 = 0x0a;
+
+/// The key of a valid message.
+#[must_use]
+pub fn key(mut message: &[u8]) -> &[u8] {
+    let tag = take_varint(&mut message);
+    tag.filter(|tag| *tag == KEY).and_then(|_| take_bytes(&mut message)).unwrap_or_default()
+}
+
+/// Decodes a message, or returns `None` if it is malformed. `sub` is not encoded and is left at 0.
+#[must_use]
+pub fn decode(mut message: &[u8]) -> Option<VersionRef<'_>> {
+    let (create, modified, lease) = (Revision::ZERO, Revision::ZERO, LeaseId::NONE);
+    let mut found =
+        VersionRef { key: &[], value: &[], create, modified, sub: 0, version: 0, lease };
+    while !message.is_empty() {
+        match take_varint(&mut message)? {
+            KEY => found.key = take_bytes(&mut message)?,
+            0x10 => found.create = Revision(take_varint(&mut message)? as i64),
+            0x18 => found.modified = Revision(take_varint(&mut message)? as i64),
+            0x20 => found.version = take_varint(&mut message)? as i64,
+            0x2a => found.value = take_bytes(&mut message)?,
+            0x30 => found.lease = LeaseId(take_varint(&mut message)? as i64),
+            // Unknown fields from a later release.
+            tag if tag >> 3 > 6 => skip(tag & 7, &mut message)?,
+            _ => return None,
+        }
+    }
+    Some(found)
+}
+
+fn take_varint(message: &mut &[u8]) -> Option<u64> {
+    prost::encoding::decode_varint(message).ok()
+}
+
+/// Splits a length-prefixed field off the front of `message`.
+pub fn take_bytes<'a>(message: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = usize::try_from(take_varint(message)?).ok()?;
+    message.split_off(..len)
+}
+
+fn skip(wire_type: u64, message: &mut &[u8]) -> Option<()> {
+    match wire_type {
+        0 => take_varint(message).map(drop),
+        1 => message.split_off(..8).map(drop),
+        2 => take_bytes(message).map(drop),
+        5 => message.split_off(..4).map(drop),
+        _ => None,
+    }
+}

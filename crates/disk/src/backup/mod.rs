@@ -1,0 +1,78 @@
+//! A format-independent view of cored and etcd backups: a cluster's state at one revision, without
+//! its membership.
+//!
+//! A [`Backup`] holds everything except the keys, which may not fit in memory and are streamed in
+//! revision or key order. [`own`] reads cored backups. [`etcd`] reads and writes etcd snapshots on
+//! top of [`bbolt`]. [`key_value`] decodes a single key version.
+
+pub mod bbolt;
+pub mod etcd;
+pub mod key_value;
+pub mod own;
+
+use cored_engine::control_state::ControlState;
+use cored_store::format_version::Release;
+use cored_store::redo::{self, Control, Malformed, Reader, Record, Seen};
+use cored_store::types::Revision;
+
+/// The contents of a backup, except for the keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Backup {
+    /// The store revision. The backup contains all writes up to it.
+    pub revision: Revision,
+    /// Leases, alarms, users and the last compaction. The range map is left at its default, because
+    /// it is local to each member.
+    pub control: ControlState,
+}
+
+impl Backup {
+    /// Decodes the control state of a checkpoint taken at `revision`.
+    pub fn of_control(
+        control: &[u8],
+        revision: Revision,
+        compacted: Revision,
+    ) -> Result<Backup, Malformed> {
+        let mut backup = Backup { revision, control: ControlState::default() };
+        backup.control.compacted = compacted;
+        let mut records = Reader::new(control);
+        while let Some(record) = records.record()? {
+            let Seen::Other(Record::Control { control, .. }) = record else { continue };
+            match control {
+                // These belong to the old cluster.
+                Control::Map { .. } | Control::Member(_) | Control::Version(_) => {}
+                Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
+                // The control state may contain a compaction above the checkpoint's revision.
+                Control::Compact(at) => backup.control.change(&Control::Compact(at.min(revision))),
+                control => backup.control.change(&control),
+            }
+        }
+        Ok(backup)
+    }
+
+    /// Encodes the control state as redo records, for a new member's checkpoint.
+    #[must_use]
+    pub fn records(&self) -> Vec<u8> {
+        let stamp = self.revision;
+        let mut out = Vec::new();
+        for control in self.control.controls(stamp) {
+            if !matches!(control, Control::Map { .. }) {
+                // A new cluster starts at the oldest cluster version.
+                redo::encode(&mut out, &Record::Control { stamp, control }, Release::OLDEST);
+            }
+        }
+        out
+    }
+
+    /// Increases the revision by `by` and marks all earlier revisions as compacted, so that
+    /// revisions that clients saw after the backup are not reused. Does nothing if `by` is 0.
+    ///
+    /// Returns `None` if the revision would overflow.
+    #[must_use]
+    pub fn bumped(mut self, by: u64) -> Option<Backup> {
+        if by > 0 {
+            self.revision = Revision(self.revision.0.checked_add(i64::try_from(by).ok()?)?);
+            self.control.compacted = self.revision;
+        }
+        Some(self)
+    }
+}

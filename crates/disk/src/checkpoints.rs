@@ -1,0 +1,579 @@
+//! Manages a data directory's checkpoint files. A new checkpoint is written while the member runs,
+//! read back and verified, renamed into place, and mapped. Obsolete files are then removed.
+//!
+//! ```text
+//! NNNNNNNNNNNN.manifest       checkpoint N; the highest N is used; gets this name once its blocks are durable
+//! NNNNNNNNNNNN.blocks         blocks that checkpoint N wrote; later manifests may refer to them, too
+//! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced block files
+//! ```
+//!
+//! A block file is immutable once a manifest refers to it, except that holes are punched for blocks
+//! that no image needs. A file that the latest manifest does not refer to is removed once it is
+//! unmapped.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use cored_engine::CheckpointBuild;
+use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest, ManifestError};
+use cored_engine::replay::CheckpointState;
+use cored_store::mvcc::base::{Base, BlockRef, Corrupt, Image, Mapped};
+use cored_store::mvcc::build::{self, Sink};
+use cored_store::redo::Malformed;
+use cored_wal::Buffer;
+use cored_wal::disk::is_full;
+
+use super::data_dir::{self, Identity};
+use super::files::{self, DIRECTORY_MODE, sync_directory};
+use super::mapped::MappedFile;
+use crate::Error;
+
+mod block_file;
+pub mod copy;
+pub mod latest;
+mod repair;
+mod shed;
+
+pub use block_file::Hurry;
+use block_file::{BlockFile, Pace};
+
+pub const DIRECTORY: &str = "checkpoint";
+
+const MANIFEST: &str = "manifest";
+const BLOCKS: &str = "blocks";
+const NEW: &str = "manifest.new";
+
+/// Size of one write. Kept small, because a WAL write may have to wait behind it.
+const WRITE_BYTES: usize = 128 << 10;
+
+/// Throttling factor: after each unit of work the thread sleeps this many times as long as the work
+/// took. When the cores are busy, both the work and the pauses get longer.
+const PAUSE: u32 = 2;
+
+/// Above this many block files, those with the fewest live bytes are merged into the new file.
+const FILES_MAX: usize = 32;
+
+/// A checkpoint whose blocks are mapped.
+#[derive(Clone, Debug)]
+pub struct Found {
+    pub manifest: Arc<Manifest>,
+    pub base: Arc<Base>,
+}
+
+/// An error building a checkpoint. The previous one remains valid.
+#[derive(Debug, thiserror::Error)]
+pub enum BuildError {
+    #[error("{path}: {source}")]
+    Io { path: PathBuf, source: io::Error },
+    /// A block of the previous image that the new one needs is corrupt.
+    #[error(transparent)]
+    Corrupt(#[from] Corrupt),
+    /// A block read back differently from how it was written.
+    #[error("{path}: the block at {offset} reads back differently from what was written")]
+    ReadBack { path: PathBuf, offset: u64 },
+}
+
+impl BuildError {
+    pub fn is_full(&self) -> bool {
+        matches!(self, BuildError::Io { source, .. } if is_full(source))
+    }
+}
+
+/// A published manifest, its mapped files, and the image.
+type Made = (Manifest, BTreeMap<u64, Mapped>, Base);
+
+/// The checkpoints of one data directory.
+pub struct Checkpoints {
+    /// The `member` directory's path and open handle.
+    data_dir: PathBuf,
+    opened: File,
+    path: PathBuf,
+    identity: Identity,
+    newest: Option<Found>,
+    next: u64,
+    /// The latest image's block files.
+    files: BTreeMap<u64, Mapped>,
+    /// Earlier images that may still be in use.
+    older: Vec<Weak<Base>>,
+    /// Block files used only by earlier images. They must not be truncated while mapped.
+    retired: BTreeMap<u64, Weak<dyn Image>>,
+    hurry: Hurry,
+}
+
+impl Checkpoints {
+    /// Opens the checkpoint directory, creating it if needed, and loads the latest checkpoint.
+    /// Leftovers from an interrupted process are removed later by [`Checkpoints::tidy_up`], because
+    /// that can be slow.
+    ///
+    /// # Errors
+    /// [`Error::Directory`], [`Error::Checkpoint`], [`Error::NewerFormat`], [`Error::NotOurs`]. If the newest
+    /// checkpoint is damaged, an older one cannot replace it: the logs no longer hold what came between them.
+    pub fn open(data_dir: &Path, identity: &Identity) -> Result<Checkpoints, Error> {
+        let path = data_dir.join(DIRECTORY);
+        let directory = |source| Error::Directory { path: path.clone(), source };
+        match DirBuilder::new().mode(DIRECTORY_MODE).create(&path) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                return Err(directory(error));
+            }
+            _ => sync_directory(data_dir).map_err(directory)?,
+        }
+        // The previous process may have crashed right after renaming the manifest. Make the rename
+        // durable before removing the files that it supersedes.
+        sync_directory(&path).map_err(directory)?;
+        Checkpoints::read(data_dir, identity)
+    }
+
+    /// Like [`Checkpoints::open`], but changes nothing on disk.
+    pub fn read(data_dir: &Path, identity: &Identity) -> Result<Checkpoints, Error> {
+        let path = data_dir.join(DIRECTORY);
+        let names = match list(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            names => names.map_err(|source| Error::Directory { path: path.clone(), source })?,
+        };
+        let mut checkpoints = Checkpoints {
+            data_dir: data_dir.to_owned(),
+            opened: File::open(data_dir)
+                .map_err(|source| Error::Directory { path: data_dir.to_owned(), source })?,
+            path,
+            identity: identity.clone(),
+            newest: None,
+            next: names.iter().map(|(number, _)| number + 1).max().unwrap_or(1),
+            files: BTreeMap::new(),
+            older: Vec::new(),
+            retired: BTreeMap::new(),
+            hurry: Hurry::default(),
+        };
+        let newest = names.iter().filter(|(_, kind)| kind == MANIFEST).map(|(number, _)| *number);
+        match newest.max() {
+            Some(number) => checkpoints.newest = Some(checkpoints.load(number)?),
+            None if identity.checkpoint => {
+                let why =
+                    "the manifest is missing, although this member has written one".to_owned();
+                return Err(Error::Checkpoint { path: checkpoints.path, why });
+            }
+            None => {}
+        }
+        Ok(checkpoints)
+    }
+
+    /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
+    pub fn state(&self) -> Result<CheckpointState, Error> {
+        let Some(Found { manifest, .. }) = &self.newest else {
+            return Ok(CheckpointState::default());
+        };
+        CheckpointState::of(manifest).map_err(|error| {
+            let path = self.name(manifest.number, MANIFEST);
+            match error {
+                Malformed::Newer { .. } => {
+                    Error::NewerRecord { what: format!("{}: {error}", path.display()) }
+                }
+                Malformed::At { .. } => Error::Checkpoint { path, why: error.to_string() },
+            }
+        })
+    }
+
+    pub fn newest(&self) -> Option<&Found> {
+        self.newest.as_ref()
+    }
+
+    fn load(&mut self, number: u64) -> Result<Found, Error> {
+        let path = self.name(number, MANIFEST);
+        let damaged = |why: String| Error::Checkpoint { path: path.clone(), why };
+        let manifest = read_manifest(&path)?;
+        if (manifest.cluster, manifest.member) != (self.identity.cluster, self.identity.member) {
+            let why = format!(
+                "{} is a checkpoint of member {:016x} of cluster {:016x}",
+                path.display(),
+                manifest.member,
+                manifest.cluster
+            );
+            return Err(Error::NotOurs { path: self.path.clone(), why });
+        }
+        if manifest.cuts.len() != usize::from(self.identity.lanes) {
+            return Err(damaged(format!("it has {} lanes", manifest.cuts.len())));
+        }
+        let files = self.map(&manifest.blocks).map_err(|error| damaged(error.to_string()))?;
+        let base = Base::open(manifest.at, manifest.blocks.clone(), files.clone());
+        let base = Arc::new(base.map_err(|error| damaged(error.to_string()))?);
+        self.files = files;
+        Ok(Found { manifest: Arc::new(manifest), base })
+    }
+
+    /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
+    /// and any leftovers of a failed attempt, stay until [`Checkpoints::tidy_up`].
+    pub fn build(&mut self, build: &CheckpointBuild) -> Result<Found, BuildError> {
+        self.check_in_place().map_err(failed_in(&self.data_dir))?;
+        // Never reuse a number: a failed attempt may have left its manifest behind.
+        let number = self.next;
+        self.next += 1;
+        let result = self.make(number, build);
+        if result.is_err()
+            && let Err(error) = self.discard(number)
+        {
+            tracing::warn!(%error, number, "cannot remove what is left of a checkpoint");
+        }
+        let (manifest, files, base) = result?;
+        self.note()?;
+        for (file, mapped) in std::mem::replace(&mut self.files, files) {
+            if !self.files.contains_key(&file) {
+                self.retired.insert(file, Arc::downgrade(&mapped));
+            }
+        }
+        let found = Found { manifest: Arc::new(manifest), base: Arc::new(base) };
+        if let Some(before) = self.newest.replace(found.clone()) {
+            self.older.push(Arc::downgrade(&before.base));
+        }
+        Ok(found)
+    }
+
+    /// Fails if an operator has moved the `member` directory. Its path may now hold another
+    /// directory, intended for the next startup.
+    fn check_in_place(&self) -> io::Result<()> {
+        match files::is_same(&self.opened, &self.data_dir)? {
+            true => Ok(()),
+            false => Err(io::Error::other("it was replaced while this member was running")),
+        }
+    }
+
+    /// Updates the cached identity, which changes if logs are created after this directory was
+    /// opened.
+    pub fn set_identity(&mut self, identity: &Identity) {
+        self.identity.clone_from(identity);
+    }
+
+    /// Records in the identity file that a checkpoint exists. From then on, startup fails without
+    /// one.
+    fn note(&mut self) -> Result<(), BuildError> {
+        if !self.identity.checkpoint {
+            let noted = Identity { checkpoint: true, ..self.identity.clone() };
+            data_dir::write(&self.data_dir, &noted).map_err(failed_in(&self.data_dir))?;
+            self.identity = noted;
+        }
+        Ok(())
+    }
+
+    /// Writes checkpoint `number`, publishes its manifest, and maps its blocks.
+    fn make(&self, number: u64, build: &CheckpointBuild) -> Result<Made, BuildError> {
+        let written = self.write(number, &self.name(number, BLOCKS), build)?;
+        let Identity { cluster, member, .. } = self.identity;
+        let manifest = build.manifest(number, cluster, member, written);
+        // Everything that can fail comes before the manifest is published.
+        files::step().map_err(failed_in(&self.path))?;
+        let files = self.map(&manifest.blocks).map_err(failed_in(&self.path))?;
+        let mut base = Base::open(manifest.at, manifest.blocks.clone(), files.clone())?;
+        if let Some(before) = &build.base {
+            base.keep_checks(before);
+        }
+        self.read_back(number, &base)?;
+        self.publish(&manifest)?;
+        Ok((manifest, files, base))
+    }
+
+    /// Removes the files of a failed attempt, because on a full disk the next attempt needs the
+    /// space. The manifest is removed first, atomically and durably: startup requires any manifest
+    /// it finds to be complete, along with its blocks.
+    fn discard(&self, number: u64) -> io::Result<()> {
+        let remove = |kind| match shed::remove(&self.name(number, kind), &mut self.pace()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        };
+        match fs::remove_file(self.name(number, MANIFEST)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => sync_directory(&self.path)?,
+        }
+        remove(BLOCKS)?;
+        remove(NEW)
+    }
+
+    /// Removes obsolete files and blocks. Errors are only logged, since they merely waste disk
+    /// space.
+    pub fn tidy_up(&mut self) {
+        if let Err(error) = self.tidy() {
+            tracing::warn!(%error, path = %self.path.display(), "cannot tidy up checkpoints");
+        }
+    }
+
+    /// Writes the new blocks, and returns the references to all blocks of the image.
+    fn write(
+        &self,
+        number: u64,
+        path: &Path,
+        build: &CheckpointBuild,
+    ) -> Result<Vec<BlockRef>, BuildError> {
+        let base_bytes = build.base.as_ref().map_or(0, |base| base.file_bytes());
+        let mut file = BlockFile::create(number, path.to_owned(), self.pace(), base_bytes)?;
+        let mut rows = build.image(&mut file).map_err(|error| match error {
+            build::Error::Sink(error) => error,
+            build::Error::Corrupt(corrupt) => corrupt.into(),
+        })?;
+        if let Some(base) = &build.base {
+            self.gather(&mut rows, base, &mut file)?;
+        }
+        let any = file.finish()?;
+        files::step().map_err(failed_in(path))?;
+        if !any {
+            fs::remove_file(path).map_err(failed_in(path))?;
+        }
+        Ok(rows)
+    }
+
+    /// Reads back and validates the blocks of the new file `number`, so that no core has to. The
+    /// file was written with `O_DIRECT`, so this reads from the disk. It also warms the page cache:
+    /// when the cores switch to the new image, its new blocks are in memory, as most of the old
+    /// ones were. If the image exceeds memory, only the key lookup columns are cached.
+    fn read_back(&self, number: u64, base: &Base) -> Result<(), BuildError> {
+        let is_new = |(_, row): &(usize, &BlockRef)| row.file == number;
+        let mut new = base.blocks().iter().enumerate().filter(is_new).peekable();
+        if new.peek().is_none() {
+            return Ok(());
+        }
+        let path = self.name(number, BLOCKS);
+        let file = File::open(&path).map_err(failed_in(&path))?;
+        // In case the file system has ignored `O_DIRECT`.
+        files::forget_cached(&file);
+        files::without_readahead(&file);
+        let lacks_memory = base.file_bytes() > cored_os::memory_bytes();
+        if lacks_memory {
+            files::make_direct(&file);
+        }
+        let mut pace = self.pace();
+        for (block, row) in new {
+            let bytes = read_block(&file, &path, row)?;
+            let entries_end = base.approve(block, &bytes[..row.len as usize])?;
+            if lacks_memory {
+                base.will_read(block, entries_end);
+            }
+            pace.pause((50 + 50 * block / base.blocks().len()) as u8);
+        }
+        Ok(())
+    }
+
+    /// Reads and verifies block `number` of the latest image, bypassing the page cache. Returns
+    /// `false` if there is no such block. A corrupt block is immediately reported as a fault of the
+    /// image, even if readers still have a good cached copy, because after a restart they would
+    /// not.
+    pub fn scrub(&self, number: usize) -> Result<bool, BuildError> {
+        let Some(Found { manifest, base }) = &self.newest else { return Ok(false) };
+        let Some(row) = manifest.blocks.get(number) else { return Ok(false) };
+        let path = self.name(row.file, BLOCKS);
+        let file = File::open(&path).inspect(files::make_direct).map_err(failed_in(&path));
+        file.and_then(|file| compare(&file, &path, row)).inspect_err(|error| {
+            let is_damage = match error {
+                BuildError::Io { source, .. } => is_damage(source),
+                BuildError::Corrupt(_) | BuildError::ReadBack { .. } => true,
+            };
+            if is_damage {
+                base.condemn(number);
+            }
+        })?;
+        Ok(true)
+    }
+
+    /// If there are more than [`FILES_MAX`] files, moves the blocks of those with the fewest live
+    /// bytes to `into`.
+    fn gather(
+        &self,
+        rows: &mut [BlockRef],
+        base: &Base,
+        into: &mut BlockFile,
+    ) -> Result<(), BuildError> {
+        let mut live: BTreeMap<u64, u64> = BTreeMap::new();
+        for row in rows.iter().filter(|row| row.file != into.number) {
+            *live.entry(row.file).or_default() += u64::from(row.len);
+        }
+        let mut by_size: Vec<(u64, u64)> =
+            live.into_iter().map(|(file, len)| (len, file)).collect();
+        by_size.sort_unstable();
+        let too_many = by_size.len().saturating_sub(FILES_MAX);
+        for (_, file) in by_size.into_iter().take(too_many) {
+            let bytes = &self.files[&file];
+            for row in rows.iter_mut().filter(|row| row.file == file) {
+                bytes.will_read(row.part());
+                let block = &bytes.bytes()[row.part()];
+                if crc32c::crc32c(block) != row.crc {
+                    // Reading through the image reports the corrupt block in more detail.
+                    base.touch(&cored_store::types::KeyRange::all())?;
+                    return Err(BuildError::ReadBack {
+                        path: self.name(file, BLOCKS),
+                        offset: row.offset,
+                    });
+                }
+                (row.file, row.offset) = into.block(block)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the manifest and renames it into place. All its blocks must be durable.
+    fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
+        let (new, path) = (self.name(manifest.number, NEW), self.name(manifest.number, MANIFEST));
+        files::replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
+    }
+
+    /// Maps the files that hold these blocks, reusing existing mappings.
+    fn map(&self, rows: &[BlockRef]) -> io::Result<BTreeMap<u64, Mapped>> {
+        let mut files = BTreeMap::new();
+        for row in rows {
+            if files.contains_key(&row.file) {
+                continue;
+            }
+            let mapped = match self.files.get(&row.file) {
+                Some(mapped) => Arc::clone(mapped),
+                None => map(&self.name(row.file, BLOCKS))?,
+            };
+            files.insert(row.file, mapped);
+        }
+        Ok(files)
+    }
+
+    /// Removes files that are neither referenced by the latest manifest nor mapped, and punches
+    /// holes for blocks that neither the latest manifest nor a live image uses.
+    fn tidy(&mut self) -> io::Result<()> {
+        self.check_in_place()?;
+        let mut pace = self.pace();
+        let newest = self.newest.as_ref().map(|found| &found.manifest);
+        self.retired.retain(|_, mapped| mapped.strong_count() > 0);
+        for (number, kind) in list(&self.path)? {
+            let named = match kind.as_str() {
+                MANIFEST => newest.is_some_and(|newest| newest.number == number),
+                BLOCKS => self.files.contains_key(&number) || self.retired.contains_key(&number),
+                _ => false,
+            };
+            if !named {
+                files::step()?;
+                shed::remove(&self.name(number, &kind), &mut pace)?;
+            }
+        }
+        let Some(newest) = newest else { return Ok(()) };
+        self.older.retain(|base| base.strong_count() > 0);
+        // The image that was just replaced is always in use: its successor was built from it.
+        let older: Vec<Arc<Base>> = self.older.iter().filter_map(Weak::upgrade).collect();
+        let mut used: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
+        for row in older.iter().flat_map(|base| base.blocks()).chain(&newest.blocks) {
+            let end = (row.offset + u64::from(row.len)).next_multiple_of(ALIGN_BYTES);
+            used.entry(row.file).or_default().push((row.offset, end));
+        }
+        // Files that only older images need are removed as a whole, above.
+        used.retain(|number, _| self.files.contains_key(number));
+        for (number, mut used) in used {
+            used.sort_unstable();
+            shed::punch(&self.name(number, BLOCKS), &used, &mut pace)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a handle for disabling throttling.
+    pub fn hurry(&self) -> Hurry {
+        self.hurry.clone()
+    }
+
+    fn pace(&self) -> Pace {
+        Pace { began: Instant::now(), hurry: self.hurry.clone() }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn name(&self, number: u64, kind: &str) -> PathBuf {
+        named(&self.path, number, kind)
+    }
+}
+
+fn named(path: &Path, number: u64, kind: &str) -> PathBuf {
+    path.join(format!("{number:012}.{kind}"))
+}
+
+pub fn block_file(path: &Path, number: u64) -> PathBuf {
+    named(path, number, BLOCKS)
+}
+
+pub fn manifest_file(path: &Path, number: u64) -> PathBuf {
+    named(path, number, MANIFEST)
+}
+
+pub fn read_manifest(path: &Path) -> Result<Manifest, Error> {
+    let path = || path.to_owned();
+    let bytes = fs::read(path()).map_err(|source| Error::Directory { path: path(), source })?;
+    Manifest::decode(&bytes).map_err(|error| match error {
+        ManifestError::Newer { found } => {
+            Error::NewerFormat { path: path(), found, supported: Manifest::VERSION }
+        }
+        error => Error::Checkpoint { path: path(), why: error.to_string() },
+    })
+}
+
+/// Lists the numbers of all published checkpoints. A missing directory counts as empty.
+pub fn published(path: &Path) -> io::Result<Vec<u64>> {
+    let mut found = match list(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        found => found?,
+    };
+    found.retain(|(_, kind)| kind == MANIFEST);
+    found.sort_unstable();
+    Ok(found.into_iter().map(|(number, _)| number).collect())
+}
+
+/// Lists the number and extension of every checkpoint file.
+fn list(path: &Path) -> io::Result<Vec<(u64, String)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if let Some((number, kind)) = name.split_once('.')
+            && let Ok(number) = number.parse()
+            && [MANIFEST, BLOCKS, NEW].contains(&kind)
+        {
+            found.push((number, kind.to_owned()));
+        }
+    }
+    Ok(found)
+}
+
+fn failed_in(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {
+    let path = path.to_owned();
+    move |source| BuildError::Io { path, source }
+}
+
+fn map(path: &Path) -> io::Result<Mapped> {
+    // SAFETY: this process has locked the data directory. It changes only those parts of a
+    // published block file that no image in use refers to.
+    let map = unsafe { MappedFile::open(path) };
+    let map =
+        map.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+    Ok(Arc::new(map))
+}
+
+/// Returns whether a read error indicates corruption. Other errors, such as too many open files,
+/// say nothing about the data.
+fn is_damage(error: &io::Error) -> bool {
+    use io::ErrorKind::{NotFound, UnexpectedEof};
+    // With direct I/O a bad sector yields `ENODATA`. File systems use various codes for checksum
+    // mismatches.
+    let of_disk =
+        [libc::EIO, libc::ENODATA, libc::EREMOTEIO, libc::EILSEQ, libc::EBADMSG, libc::EUCLEAN];
+    matches!(error.kind(), NotFound | UnexpectedEof)
+        || error.raw_os_error().is_some_and(|code| of_disk.contains(&code))
+}
+
+fn compare(file: &File, path: &Path, row: &BlockRef) -> Result<(), BuildError> {
+    read_block(file, path, row).map(drop)
+}
+
+/// Reads a block, including its padding, and verifies its checksum.
+fn read_block(file: &File, path: &Path, row: &BlockRef) -> Result<Buffer, BuildError> {
+    let len = row.len as usize;
+    let mut buffer = Buffer::zeroed(len.next_multiple_of(ALIGN_BYTES as usize));
+    file.read_exact_at(&mut buffer, row.offset).map_err(failed_in(path))?;
+    if crc32c::crc32c(&buffer[..len]) != row.crc {
+        return Err(BuildError::ReadBack { path: path.to_owned(), offset: row.offset });
+    }
+    Ok(buffer)
+}
+
+#[cfg(test)]
+mod tests;

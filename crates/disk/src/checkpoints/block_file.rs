@@ -1,0 +1,166 @@
+//! Writes a checkpoint's blocks to a file, throttled to minimize the impact on clients.
+
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::Relaxed};
+use std::thread;
+use std::time::Instant;
+
+use cored_engine::checkpoint_format::ALIGN_BYTES;
+use cored_store::mvcc::build::Sink;
+use cored_wal::Buffer;
+
+use super::{BuildError, PAUSE, WRITE_BYTES, failed_in};
+use crate::files::{self, FILE_MODE};
+
+/// A block file that is being written, with `O_DIRECT`.
+pub(super) struct BlockFile {
+    pub(super) number: u64,
+    path: PathBuf,
+    file: File,
+    buffer: Buffer,
+    /// File offset of the start of `buffer`.
+    offset: u64,
+    pace: Pace,
+    /// The previous checkpoint's size, which is roughly what gets written if every block changes.
+    base_bytes: u64,
+    /// The memory that this process may use.
+    memory_bytes: u64,
+}
+
+/// Throttles background work.
+pub(super) struct Pace {
+    pub(super) began: Instant,
+    pub(super) hurry: Hurry,
+}
+
+impl Pace {
+    /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
+    /// disabled. `percent` is the build's progress, below 100.
+    pub(super) fn pause(&mut self, percent: u8) {
+        if !self.hurry.is_on(percent) {
+            thread::sleep(self.began.elapsed() * PAUSE);
+        }
+        self.began = Instant::now();
+    }
+}
+
+/// Overrides throttling: permanently at shutdown, while a build is behind its target progress, and
+/// while a peer is waiting for a checkpoint.
+#[derive(Clone, Debug, Default)]
+pub struct Hurry(Arc<Reasons>);
+
+#[derive(Debug, Default)]
+struct Reasons {
+    stops: AtomicBool,
+    /// The build's target progress.
+    percent: AtomicU8,
+    /// Number of waiting peers.
+    waiting: AtomicUsize,
+}
+
+/// A guard that disables throttling while a peer waits for a checkpoint.
+pub struct WaiterGuard(Hurry);
+
+impl Hurry {
+    /// Disables throttling permanently.
+    pub fn begin_for_good(&self) {
+        self.0.stops.store(true, Relaxed);
+    }
+
+    /// Disables throttling until the current build reaches `percent`.
+    pub fn until(&self, percent: u8) {
+        self.0.percent.fetch_max(percent, Relaxed);
+    }
+
+    /// Resets the target progress. Call before each build.
+    pub fn end(&self) {
+        self.0.percent.store(0, Relaxed);
+    }
+
+    /// Disables throttling until the returned guard is dropped.
+    pub fn await_checkpoint(&self) -> WaiterGuard {
+        self.0.waiting.fetch_add(1, Relaxed);
+        WaiterGuard(self.clone())
+    }
+
+    pub fn is_awaited(&self) -> bool {
+        self.0.waiting.load(Relaxed) > 0
+    }
+
+    fn is_on(&self, percent: u8) -> bool {
+        self.0.stops.load(Relaxed) || percent < self.0.percent.load(Relaxed) || self.is_awaited()
+    }
+}
+
+impl Drop for WaiterGuard {
+    fn drop(&mut self) {
+        self.0.0.waiting.fetch_sub(1, Relaxed);
+    }
+}
+
+impl BlockFile {
+    pub(super) fn create(
+        number: u64,
+        path: PathBuf,
+        pace: Pace,
+        base_bytes: u64,
+    ) -> Result<BlockFile, BuildError> {
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(FILE_MODE);
+        files::step().map_err(failed_in(&path))?;
+        let file = options.open(&path).map_err(failed_in(&path))?;
+        files::make_direct(&file);
+        let buffer = Buffer::with_capacity(2 * WRITE_BYTES);
+        let memory_bytes = cored_os::memory_bytes();
+        Ok(BlockFile { number, path, file, buffer, offset: 0, pace, base_bytes, memory_bytes })
+    }
+
+    fn write(&mut self) -> Result<(), BuildError> {
+        files::step().map_err(failed_in(&self.path))?;
+        self.file.write_all_at(&self.buffer, self.offset).map_err(failed_in(&self.path))?;
+        self.offset += self.buffer.len() as u64;
+        self.buffer.clear();
+        // Writing counts as the first half of the build, and reading back as the second.
+        let percent = (self.offset * 50).checked_div(self.base_bytes).unwrap_or(0);
+        self.pace.pause(percent.min(50) as u8);
+        Ok(())
+    }
+
+    /// Flushes and syncs the file. Returns whether it contains any blocks.
+    pub(super) fn finish(&mut self) -> Result<bool, BuildError> {
+        self.write()?;
+        files::step().map_err(failed_in(&self.path))?;
+        self.file.sync_all().map_err(failed_in(&self.path))?;
+        Ok(self.offset > 0)
+    }
+}
+
+impl Sink for BlockFile {
+    type Error = BuildError;
+
+    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), BuildError> {
+        let offset = self.offset + self.buffer.len() as u64;
+        let mut left = bytes;
+        while !left.is_empty() {
+            let room = self.buffer.capacity() - self.buffer.len();
+            let (fits, more) = left.split_at(room.min(left.len()));
+            self.buffer.extend(fits);
+            left = more;
+            if self.buffer.len() == self.buffer.capacity() {
+                self.write()?;
+            }
+        }
+        self.buffer.pad_to(ALIGN_BYTES as usize);
+        if self.buffer.len() >= WRITE_BYTES {
+            self.write()?;
+        }
+        Ok((self.number, offset))
+    }
+
+    fn lacks_memory(&self) -> bool {
+        self.base_bytes > self.memory_bytes
+    }
+}

@@ -1,0 +1,92 @@
+//! Marker files that track the repair of a corrupt checkpoint across restarts.
+//!
+//! ```text
+//! repaired     exists from the replacement until the CORRUPT alarm is cleared
+//! unreadable   a page that the disk could not read: file and offset, as `mapped` writes them
+//! ```
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::{Checkpoints, sync_directory};
+
+const REPAIRED: &str = "repaired";
+const UNREADABLE: &str = "unreadable";
+
+impl Checkpoints {
+    /// Records that the latest checkpoint replaced a corrupt one. If this fails, an operator has to
+    /// clear the alarm.
+    pub fn note_repair(&self) {
+        let noted = File::create(self.path.join(REPAIRED))
+            .and_then(|_| remove(&self.unreadable()))
+            .and_then(|()| sync_directory(&self.path));
+        if let Err(error) = noted {
+            tracing::warn!(%error, "cannot record that the checkpoint was replaced; disarm the CORRUPT alarm manually");
+        }
+    }
+
+    /// Returns whether the repair marker exists.
+    pub fn is_repaired(&self) -> bool {
+        self.path.join(REPAIRED).exists()
+    }
+
+    /// Removes the repair marker, once the alarm has been cleared.
+    pub fn forget_repair(&self) {
+        let removed = remove(&self.path.join(REPAIRED)).and_then(|()| sync_directory(&self.path));
+        if let Err(error) = removed {
+            tracing::warn!(%error, "cannot remove the checkpoint repair marker");
+        }
+    }
+
+    /// The file in which `mapped` records a page that the disk cannot read.
+    pub fn unreadable(&self) -> PathBuf {
+        self.path.join(UNREADABLE)
+    }
+
+    /// If the previous process died on an unreadable page, marks its block as corrupt up front.
+    /// Reading it again would kill this process too, before the checkpoint could be replaced.
+    pub fn avoid_unreadable(&self) {
+        let Ok(text) = fs::read_to_string(self.unreadable()) else { return };
+        let Some((offset, path)) = text.split_once(' ') else { return };
+        let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
+        let file = name.split('.').next().and_then(|number| number.parse().ok());
+        if let (Some(found), Some(file), Ok(offset)) = (&self.newest, file, offset.parse()) {
+            found.base.avoid(file, offset);
+        }
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{block_file, tests::Disk};
+    use super::*;
+
+    #[test]
+    fn an_unreadable_page_is_treated_as_corrupt_until_repaired() {
+        let (disk, checkpoints) = Disk::with(3000);
+        let block = checkpoints.newest().expect("made").manifest.blocks[1].clone();
+        let path = block_file(&checkpoints.path, block.file);
+        let text = format!("{} {}", block.offset + 5, path.display());
+        fs::write(checkpoints.unreadable(), text).expect("writable");
+        drop(checkpoints);
+
+        let checkpoints = disk.open();
+        checkpoints.avoid_unreadable();
+        let base = &checkpoints.newest().expect("still there").base;
+        let fault = base.fault().expect("the block was not read, but is marked corrupt");
+        assert_eq!((fault.file, fault.offset, base.bad_reads()), (block.file, block.offset, 1));
+
+        checkpoints.note_repair();
+        assert!(checkpoints.is_repaired() && !checkpoints.unreadable().exists());
+        checkpoints.forget_repair();
+        assert!(!checkpoints.is_repaired());
+    }
+}

@@ -1,0 +1,119 @@
+//! Injects a full disk or a kill before each disk operation of a checkpoint build. The old
+//! checkpoint must survive, and the next build must succeed.
+
+use std::process::Command;
+
+use super::*;
+use crate::files::steps::{self, Happens};
+
+const KEYS: usize = 3_000;
+
+/// Environment variable that passes the step and directory to the child process.
+const CHILD: &str = "CORED_TEST_KILLED_AT";
+
+/// The second checkpoint of a directory, with some new blocks and some shared with the first.
+fn second(checkpoints: &Checkpoints) -> CheckpointBuild {
+    changes(checkpoints, [0, KEYS - 1, KEYS], 2, true)
+}
+
+/// Verifies the checkpoint that startup would find, either the first or the second, and returns its
+/// number.
+fn assert_intact(disk: &Disk) -> u64 {
+    let found = Checkpoints::read(disk.directory.path(), &disk.identity).expect("a checkpoint");
+    let Found { manifest, base } = newest(&found);
+    assert_eq!(base.touch(&KeyRange::all()), Ok(()));
+    let is_second = manifest.at > Revision(KEYS as i64 + 1);
+    let expected = if is_second { [Some(2), Some(1), Some(2)] } else { [Some(1), Some(1), None] };
+    assert_eq!([0, 1, KEYS].map(|number| value(newest(&found), number)), expected);
+    manifest.number
+}
+
+#[test]
+fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
+    for first in [true, false] {
+        let mut failed = 0;
+        for step in 0.. {
+            let (disk, mut checkpoints) = if first {
+                let disk = Disk::new();
+                let checkpoints = disk.open();
+                (disk, checkpoints)
+            } else {
+                Disk::with(KEYS)
+            };
+            let build =
+                if first { changes(&checkpoints, 0..KEYS, 1, true) } else { second(&checkpoints) };
+            steps::plan(Some((step, Happens::Full)));
+            let built = checkpoints.build(&build);
+            let taken = steps::taken();
+            steps::plan(None);
+            if let Err(error) = &built {
+                assert!(error.is_full(), "step {step}: {error}");
+                failed += 1;
+                let left = disk.names();
+                // If only the identity could not be written, the published checkpoint stays.
+                let named = left.iter().any(|name| name == MANIFEST_1) || !first;
+                assert_eq!(left.len(), if named { 2 } else { 0 }, "step {step}: {left:?}");
+                if !first {
+                    assert_eq!(assert_intact(&disk), 1, "step {step}");
+                }
+                checkpoints.build(&build).unwrap_or_else(|error| panic!("step {step}: {error}"));
+            }
+            if first {
+                assert_eq!(newest(&disk.open()).base.keys(), KEYS as u64);
+            } else {
+                assert!(assert_intact(&disk) > 1, "step {step}");
+            }
+            drop(checkpoints);
+            assert_eq!(newest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
+            if taken <= step {
+                break;
+            }
+        }
+        assert!(failed > 8, "only {failed} steps");
+    }
+}
+
+#[test]
+fn child_that_is_killed_at_a_step() {
+    let Ok(argument) = std::env::var(CHILD) else { return };
+    let (step, path) = argument.split_once(' ').expect("a step and a directory");
+    let identity = Disk::new().identity;
+    let mut checkpoints = Checkpoints::open(Path::new(path), &identity).expect("a directory");
+    let build = match checkpoints.newest() {
+        Some(_) => second(&checkpoints),
+        None => changes(&checkpoints, 0..KEYS, 1, true),
+    };
+    steps::plan(Some((step.parse().expect("a number"), Happens::Killed)));
+    checkpoints.build(&build).expect("a checkpoint");
+    drop(build);
+    checkpoints.tidy_up();
+}
+
+#[test]
+fn a_kill_at_any_step_leaves_the_old_or_the_new_checkpoint() {
+    let mut found = [0; 3];
+    for step in 0.. {
+        let (disk, checkpoints) = Disk::with(KEYS);
+        drop(checkpoints);
+        let path = disk.directory.path().display();
+        let mut child = Command::new(std::env::current_exe().expect("the test binary"));
+        let name = "checkpoints::tests::steps::child_that_is_killed_at_a_step";
+        child.args(["--exact", name, "--nocapture"]).env(CHILD, format!("{step} {path}"));
+        let output = child.output().expect("it runs");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let killed = output.status.code() == Some(9);
+        assert!(killed || output.status.success(), "step {step}: {stderr}");
+        found[assert_intact(&disk) as usize] += 1;
+        // Startup removes incomplete files and continues.
+        let mut again = disk.open();
+        again.tidy_up();
+        assert_eq!(disk.names().iter().filter(|name| name.ends_with(MANIFEST)).count(), 1);
+        let build = second(&again);
+        again.build(&build).unwrap_or_else(|error| panic!("step {step}: {error}"));
+        assert_intact(&disk);
+        if !killed {
+            break;
+        }
+    }
+    assert!(found[1] > 6 && found[2] > 0, "old and new were found {found:?} times");
+}

@@ -1,0 +1,216 @@
+//! Converts an etcd data directory in place, at startup. [`source`] decides whether that is safe.
+//!
+//! ```text
+//! prepare   restore snap/db into member/converting/; link it as snap/etcd-original/db
+//! commit    replace snap/db by the placeholder, atomically
+//! finish    move etcd's other files of snap/ and of the WAL directory into etcd-original/ there;
+//!           move checkpoint and identity into member/; remove member/converting/
+//! ```
+//!
+//! Before the commit etcd can still start, so after a crash the conversion starts over. After the
+//! commit etcd cannot start, and after a crash only the last step is redone. No existing directory
+//! is renamed, because any of them may be a mount point or a symbolic link.
+
+mod source;
+#[cfg(test)]
+mod tests;
+mod wal;
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cored_config::{Config, MEMBER_DIR, Url, WAL_DIR};
+use cored_store::mvcc::build::Builder;
+
+use super::data_dir::{self, DB, IDENTITY, SNAP};
+use super::restore::{Beginning, restore_as};
+use super::{checkpoints, files};
+use crate::Error;
+use crate::backup::etcd::Snapshot;
+use source::Source;
+
+/// The staging directory inside `member`, where the new files are built.
+const STAGING: &str = "converting";
+
+/// The subdirectory of `snap` and of the WAL directory that keeps etcd's files.
+const ORIGINAL: &str = "etcd-original";
+
+/// Converts the data directory if it is etcd's, or finishes an interrupted conversion.
+///
+/// # Errors
+/// - [`Error::Etcd`] if the etcd data cannot be converted, [`Error::Locked`] while etcd is
+///   using it, or [`Error::Preview`]. Nothing has changed in these cases.
+/// - [`Error::Directory`]. The next call resumes the conversion.
+pub fn convert(config: &Config) -> Result<(), Error> {
+    let member = data_dir::member_dir(&config.data_dir)?;
+    let staging = member.join(STAGING);
+    if data_dir::has_etcd_db(&member) {
+        let source = Source::lock(config)?;
+        prepare(config, &source).inspect_err(|_| {
+            // Only the first error is reported.
+            let _ = fs::remove_dir_all(&staging);
+        })?;
+        let _lock = data_dir::lock(&member)?;
+        data_dir::write_placeholder(&member).map_err(failed(&member))?;
+        finish(config)
+    } else if staging.exists() && member.join(DB).exists() {
+        let _lock = data_dir::lock(&member)?;
+        finish(config)
+    } else if wal::segments(&config.wal_dir).map_err(failed(&config.wal_dir))?.is_empty() {
+        Ok(())
+    } else {
+        let wal_dir = config.wal_dir.display();
+        Err(rejected(config, format!("{wal_dir} has a WAL of etcd, but {DB} is not its database")))
+    }
+}
+
+fn prepare(config: &Config, source: &Source) -> Result<(), Error> {
+    let corrupt = |error| rejected(config, format!("{DB}: {error}"));
+    let snapshot = Snapshot::open(source.db()).map_err(corrupt)?;
+    let members = source.members(&snapshot, config)?;
+    let (member, backup) = (config.member_dir(), &snapshot.backup);
+    tracing::info!(revision = backup.revision.0, "converting the data directory of etcd");
+    let mut by_key = snapshot.by_key().map_err(corrupt)?;
+
+    let staging = member.join(STAGING);
+    unless_missing(fs::remove_dir_all(&staging)).map_err(failed(&staging))?;
+    let staged =
+        Config { data_dir: staging.clone(), wal_dir: staging.join(WAL_DIR), ..config.clone() };
+    let (at, compacted) = (backup.revision, backup.control.compacted);
+    let beginning = Beginning { at, compacted, control: backup.records(), mark: None };
+    restore_as(&staged, members, beginning, |blocks| {
+        let mut builder = Builder::new(blocks, compacted);
+        let mut versions = Vec::new();
+        while let Some(key) = by_key.next_into(&mut versions) {
+            builder.add(key, &versions).map_err(failed(&staging))?;
+        }
+        builder.finish().map_err(failed(&staging))
+    })?;
+    let original = member.join(SNAP).join(ORIGINAL);
+    keep_db(&member.join(DB), &original).map_err(failed(&original))
+}
+
+/// Hard-links the database into the directory `original`, or copies it if hard links are
+/// unsupported.
+fn keep_db(db: &Path, original: &Path) -> io::Result<()> {
+    let kept = original.join("db");
+    files::make_directory(original)?;
+    files::step()?;
+    unless_missing(fs::remove_file(&kept))?;
+    if fs::hard_link(db, &kept).is_err() {
+        fs::copy(db, &kept)?;
+    }
+    File::open(&kept)?.sync_all()?;
+    files::sync_directory(original)
+}
+
+/// Runs the steps after the commit. Idempotent.
+fn finish(config: &Config) -> Result<(), Error> {
+    let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
+    let (snap, staging) = (member.join(SNAP), member.join(STAGING));
+    let steps = || {
+        set_aside(&snap, |name| name != "db" && name != ORIGINAL)?;
+        set_aside(wal_dir, wal::is_etcd_file)?;
+        for name in [checkpoints::DIRECTORY, IDENTITY] {
+            unless_missing(move_into(&member, &staging.join(MEMBER_DIR).join(name)))?;
+        }
+        tracing::warn!(
+            go_back = way_back(config),
+            "converted the data directory of etcd. Its files are kept in {} and {}; remove these when you no longer need \
+             them. To go back to etcd with the data of this moment, stop cored and run the commands in go-back. To keep \
+             later writes, restore a snapshot with etcdutl instead",
+            snap.join(ORIGINAL).display(),
+            wal_dir.join(ORIGINAL).display(),
+        );
+        files::step()?;
+        fs::remove_dir_all(&staging)?;
+        files::sync_directory(&member)
+    };
+    steps().map_err(failed(&member))
+}
+
+/// Moves etcd's entries in `directory` into its [`ORIGINAL`] subdirectory.
+fn set_aside(directory: &Path, is_etcds: impl Fn(&str) -> bool) -> io::Result<()> {
+    let original = directory.join(ORIGINAL);
+    files::make_directory(&original)?;
+    let mut etcds = names(directory)?.into_iter().filter(|name| is_etcds(name));
+    etcds.try_for_each(|name| move_into(&original, &directory.join(name)))
+}
+
+/// Durably moves `path` into `directory`.
+fn move_into(directory: &Path, path: &Path) -> io::Result<()> {
+    files::step()?;
+    fs::rename(path, directory.join(path.file_name().expect("a name was joined")))?;
+    files::sync_directory(directory)?;
+    files::sync_directory(path.parent().expect("a name was joined"))
+}
+
+/// Lists a directory's entries, sorted. A missing directory counts as empty.
+fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    if directory.is_dir() {
+        for entry in fs::read_dir(directory)? {
+            names.extend(entry?.file_name().into_string());
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
+    let path = path.to_owned();
+    move |source| Error::Directory { path, source }
+}
+
+/// Shell commands that undo a conversion, even if cored has not created its logs yet. The database
+/// is moved last, so etcd cannot start on a partly restored directory.
+fn way_back(config: &Config) -> String {
+    let (member, wal) = (quoted(config.member_dir()), quoted(&config.wal_dir));
+    let checkpoint = checkpoints::DIRECTORY;
+    // An earlier rollback may have left its own directory.
+    let mut paths =
+        (1u64..).map(|number| config.data_dir.join(format!("{MEMBER_DIR}.cored.{number}")));
+    let aside = quoted(paths.find(|path| !path.exists()).expect("one is unused"));
+    format!(
+        "mkdir {aside} && mv {member}/{IDENTITY} {member}/{checkpoint} {aside} && \
+         find {wal}/ -maxdepth 1 -name '*.wal' -exec mv {{}} {aside} ';' && \
+         mv {wal}/{ORIGINAL}/* {wal} && mv -f {member}/{SNAP}/{ORIGINAL}/* {member}/{SNAP} && \
+         rmdir {wal}/{ORIGINAL} {member}/{SNAP}/{ORIGINAL}"
+    )
+}
+
+/// Builds the error for a directory that cannot be converted, with commands that migrate its data
+/// through a snapshot.
+fn rejected(config: &Config, why: String) -> Error {
+    let list = |urls: &[Url], prefix: &str| {
+        urls.iter().map(|url| format!("{prefix}{url}")).collect::<Vec<_>>().join(",")
+    };
+    let cluster = config.initial_cluster.iter().map(|(name, urls)| list(urls, &format!("{name}=")));
+    let (data, wal) = (quoted(&config.data_dir), quoted(&config.wal_dir));
+    let mut commands = format!(
+        "coredctl snapshot restore etcd.snap --data-dir {data}/restored --name {} --initial-cluster {} \
+         --initial-advertise-peer-urls {} && mv {data}/member {data}/member.etcd && mv {data}/restored/member {data}",
+        quoted(&config.name),
+        quoted(cluster.collect::<Vec<_>>().join(",")),
+        quoted(list(&config.advertise_peer_urls, "")),
+    );
+    if !config.wal_dir.starts_with(config.member_dir()) {
+        commands += &format!(" && mv {wal}/* {data}/member.etcd");
+    }
+    Error::Etcd { path: config.data_dir.clone(), why, commands }
+}
+
+/// Quotes a word for the shell, if needed.
+fn quoted(word: impl Into<PathBuf>) -> String {
+    let word = word.into().display().to_string();
+    match word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-=:,".contains(it)) {
+        true => word,
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,156 @@
+//! Locks an etcd data directory, and verifies that its database holds all of the cluster's data.
+//! That is true in two cases:
+//!
+//! - It was created by `etcdutl snapshot restore` and etcd has not served from it, so the WAL
+//!   contains only the initial members.
+//! - The cluster has a single member, and the database has applied every WAL entry, as after a
+//!   clean shutdown.
+//!
+//! This module never modifies the directory.
+
+use std::fs::OpenOptions;
+use std::io;
+
+use cored_config::Config;
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::Members;
+use cored_store::redo::Configuration;
+use cored_wal::disk::direct::FileLock;
+use memmap2::Mmap;
+use sha2::{Digest as _, Sha256};
+
+use super::{ORIGINAL, failed, names, rejected, wal};
+use crate::Error;
+use crate::backup::etcd::{self, Snapshot};
+use crate::checkpoints;
+use crate::data_dir::{DB, IDENTITY};
+
+/// A locked etcd data directory. etcd cannot start on it while this value lives.
+pub(super) struct Source {
+    db: Mmap,
+    segments: Vec<wal::Segment>,
+    _lock: FileLock,
+}
+
+impl Source {
+    /// Fails with [`Error::Locked`] if etcd is running, and with [`Error::Etcd`] if the
+    /// directory cannot be converted.
+    pub(super) fn lock(config: &Config) -> Result<Source, Error> {
+        let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
+        let path = member.join(DB);
+        let locked = || Error::Locked { path: member.clone(), pid: None };
+        // bbolt takes the same lock. NFS grants it only to writers.
+        let db = OpenOptions::new().read(true).write(true).open(&path);
+        let lock = match db.and_then(FileLock::try_new) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(locked()),
+            lock => lock.map_err(failed(&path))?,
+        };
+        // A running etcd briefly releases that lock when it replaces its database, but never its
+        // WAL locks.
+        let segments = wal::segments(wal_dir).map_err(failed(wal_dir))?;
+        for segment in &segments {
+            if segment.is_locked().map_err(failed(wal_dir))? {
+                return Err(locked());
+            }
+        }
+        let logs = names(wal_dir).map_err(failed(wal_dir))?;
+        let wal = wal_dir.display();
+        let why = if config.follow.is_some() {
+            "--follow needs a data directory of its own".to_owned()
+        } else if [IDENTITY, checkpoints::DIRECTORY].iter().any(|name| member.join(name).exists()) {
+            "it has files of cored, too".to_owned()
+        } else if logs.iter().filter(|name| name.ends_with(".wal")).count() > segments.len() {
+            format!("{wal} has logs of cored")
+        } else if !names(&wal_dir.join(ORIGINAL)).map_err(failed(wal_dir))?.is_empty() {
+            format!("{wal}/{ORIGINAL} has the WAL of an earlier conversion")
+        } else if segments.is_empty() {
+            format!("{wal} has no WAL (see --wal-dir)")
+        } else {
+            // SAFETY: etcd and its tools change the file only while they hold its lock.
+            let db = unsafe { Mmap::map(lock.file()) }.map_err(failed(&path))?;
+            return Ok(Source { db, segments, _lock: lock });
+        };
+        Err(rejected(config, why))
+    }
+
+    /// The bbolt file.
+    pub(super) fn db(&self) -> &[u8] {
+        &self.db
+    }
+
+    /// Returns the membership of the converted cluster. `snapshot` must have been read from
+    /// [`Source::db`]. All IDs are etcd's, except the cluster ID of a restored multi-member
+    /// cluster. Fails with [`Error::Etcd`] if the database may be missing data.
+    pub(super) fn members(
+        &self,
+        snapshot: &Snapshot<'_>,
+        config: &Config,
+    ) -> Result<Members, Error> {
+        let corrupt = |error| rejected(config, format!("{DB}: {error}"));
+        let applied = snapshot.consistent_index().map_err(corrupt)?;
+        let log = wal::read(&self.segments, applied)
+            .map_err(|error| rejected(config, format!("its WAL cannot be read: {error}")))?;
+        let (own_id, mut cluster_id) = (log.member, log.cluster);
+        let mut members = match log.restored_members() {
+            Some(members) => members.to_vec(),
+            None => {
+                let members = snapshot.members().map_err(corrupt)?;
+                if !matches!(&members[..], [only] if only.id == own_id) {
+                    let why = "its database lists other members, which may have later data";
+                    return Err(rejected(&with_voters(config, &members), why.to_owned()));
+                }
+                check_applied(&log, applied).map_err(|why| rejected(config, why))?;
+                members
+            }
+        };
+        members.sort_by_key(|member| member.id);
+        if members.len() > 1 {
+            cluster_id = restored_cluster_id(cluster_id, snapshot).map_err(corrupt)?;
+        }
+        let configuration = Configuration { members, ..Configuration::default() };
+        Ok(Members { cluster_id, own_id, mark: 0, configuration })
+    }
+}
+
+/// Returns `config` with the current voters as `--initial-cluster`. The flag itself is stale if the
+/// cluster has grown.
+fn with_voters(config: &Config, members: &[pb::Member]) -> Config {
+    let voters = members.iter().filter(|member| !member.is_learner && !member.name.is_empty());
+    let pairs = voters.flat_map(|it| it.peer_ur_ls.iter().map(|url| format!("{}={url}", it.name)));
+    let initial_cluster = Config::parse_cluster(&pairs.collect::<Vec<_>>().join(","))
+        .unwrap_or_else(|_| config.initial_cluster.clone());
+    Config { initial_cluster, ..config.clone() }
+}
+
+/// Checks that a database with consistent index `applied` contains everything in the WAL.
+fn check_applied(log: &wal::Log, applied: u64) -> Result<(), String> {
+    if let Some(index) = log.first_unapplied {
+        Err(format!(
+            "{DB} may lack entry {index} of the WAL, as after a crash. It is enough to start etcd again, write any \
+             key, and stop etcd with SIGTERM"
+        ))
+    } else if applied > log.last_index {
+        Err(format!("{DB} has applied entry {applied}, but the WAL ends at {}", log.last_index))
+    } else {
+        Ok(())
+    }
+}
+
+/// etcdutl derives the cluster ID from its flags alone. Members that it restored from different
+/// snapshots, or with different options, would form one cluster and diverge. So the ID also covers
+/// the state.
+fn restored_cluster_id(of_etcd: u64, snapshot: &Snapshot<'_>) -> Result<u64, etcd::Error> {
+    let mut hash = Sha256::new_with_prefix(of_etcd.to_be_bytes());
+    hash.update(snapshot.backup.revision.0.to_be_bytes());
+    hash.update(snapshot.backup.control.compacted.0.to_be_bytes());
+    hash.update(snapshot.backup.records());
+    for version in snapshot.versions() {
+        let it = version?;
+        let lengths = [it.key.len() as i64, it.value.len() as i64];
+        let numbers = [it.modified.0, it.sub.into(), it.create.0, it.version, it.lease.0];
+        lengths.iter().chain(&numbers).for_each(|number| hash.update(number.to_be_bytes()));
+        hash.update(it.key);
+        hash.update(it.value);
+    }
+    Ok(u64::from_be_bytes(*hash.finalize().first_chunk().expect("32 bytes")))
+}

@@ -1,0 +1,252 @@
+//! Conversion tests on data directories written by real etcd releases; see `fixtures/make`.
+
+use std::collections::BTreeMap;
+use std::os::fd::AsRawFd as _;
+use std::process::Command;
+
+use cored_store::types::Revision;
+use cored_wal::disk::direct::FileLock;
+
+use super::*;
+use crate::DB_PLACEHOLDER;
+use crate::data_dir::DataDirectory;
+use crate::files::steps::{self, Happens};
+use crate::verify::verify;
+
+const VERSIONS: [&str; 2] = ["3.4", "3.7"];
+const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+const CHILD: &str = "CORED_TEST_CONVERT";
+
+/// A data directory, optionally with a separate WAL directory. Both names need shell quoting.
+struct Fixture {
+    top: tempfile::TempDir,
+    config: Config,
+}
+
+fn config(top: &Path) -> Config {
+    let mut flags = vec![format!("--data-dir={}/it's data", top.display())];
+    if top.join("the wal").exists() {
+        flags.push(format!("--wal-dir={}/the wal", top.display()));
+    }
+    cored_config::read(flags, [], 2).expect("valid flags").0
+}
+
+impl Fixture {
+    fn new(name: &str, version: &str) -> Fixture {
+        let top = tempfile::tempdir().expect("a temporary directory");
+        let config = config(top.path());
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/convert/fixtures");
+        let file = File::open(format!("{directory}/{name}-{version}.tar.gz")).expect("a fixture");
+        let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
+        archive.unpack(&config.data_dir).expect("unpacked");
+        Fixture { top, config }
+    }
+
+    fn with_wal_dir(self) -> Fixture {
+        fs::rename(&self.config.wal_dir, self.top.path().join("the wal")).expect("moved");
+        Fixture { config: config(self.top.path()), top: self.top }
+    }
+
+    fn db(&self) -> PathBuf {
+        self.config.member_dir().join(DB)
+    }
+
+    fn segment(&self) -> PathBuf {
+        self.config.wal_dir.join(SEGMENT)
+    }
+
+    /// Maps every file to its checksum.
+    fn files(&self) -> BTreeMap<PathBuf, u32> {
+        let (mut found, mut paths) = (BTreeMap::new(), vec![self.top.path().to_owned()]);
+        while let Some(path) = paths.pop() {
+            paths.extend(names(&path).expect("readable").iter().map(|name| path.join(name)));
+            found.extend(fs::read(&path).map(|bytes| (path, crc32c::crc32c(&bytes))));
+        }
+        found
+    }
+
+    fn has(&self, files: &BTreeMap<PathBuf, u32>) -> bool {
+        let now = self.files();
+        files.iter().all(|(path, crc)| now.get(path) == Some(crc))
+    }
+
+    fn assert_converted(&self) {
+        let verified = verify(&self.config.data_dir, Some(&self.config.wal_dir)).expect("valid");
+        assert_eq!((verified.checkpoint, verified.keys), (Some(Revision(4)), 2));
+        assert_eq!(fs::read_to_string(self.db()).expect("a file"), DB_PLACEHOLDER);
+        assert!(!self.segment().exists() && !self.config.member_dir().join(STAGING).exists());
+    }
+
+    fn assert_rejected(&self, code: u8, reason: &str) {
+        let before = self.files();
+        let failure = convert(&self.config).expect_err(reason);
+        assert!(failure.code() == code && failure.to_string().contains(reason), "{failure}");
+        assert_eq!(self.files(), before, "{reason}");
+    }
+
+    fn go_back(&self) {
+        let status = Command::new("sh").arg("-c").arg(way_back(&self.config)).status();
+        assert!(status.expect("there is a shell").success());
+    }
+}
+
+#[test]
+fn a_stopped_single_member_keeps_its_data_and_its_ids() {
+    for version in VERSIONS {
+        let fixture = Fixture::new("stopped", version);
+        for _ in 0..2 {
+            convert(&fixture.config).expect(version);
+            fixture.assert_converted();
+        }
+        let opened = DataDirectory::open_founding(&fixture.config).expect("ours");
+        let identity = opened.identity();
+        assert_eq!(
+            (identity.member, identity.cluster),
+            (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32)
+        );
+        assert!(opened.was_created_single());
+    }
+}
+
+#[test]
+fn a_restored_member_keeps_its_membership_regardless_of_flags() {
+    for version in VERSIONS {
+        let fixture = Fixture::new("restored", version);
+        convert(&fixture.config).expect(version);
+        fixture.assert_converted();
+        let identity =
+            DataDirectory::open_founding(&fixture.config).expect("ours").identity().clone();
+        let listed = [("a", 1), ("b", 2), ("c", 3)]
+            .map(|(name, port)| (name.to_owned(), vec![format!("http://127.0.0.1:{port}")]));
+        let expected =
+            cored_store::cluster::Members::first(&listed, "etcd-cluster", "a").expect("listed");
+        assert_eq!(identity.member, expected.own_id);
+        assert_eq!(identity.configuration.members, expected.configuration.members);
+    }
+}
+
+#[test]
+fn rollback_works_after_a_second_conversion() {
+    let fixture = Fixture::new("stopped", "3.7");
+    let original = fixture.files();
+    for _ in 0..2 {
+        convert(&fixture.config).expect("etcd's directory");
+        fixture.go_back();
+        assert!(fixture.has(&original));
+    }
+}
+
+#[test]
+fn a_database_that_may_lack_data_is_left_alone() {
+    for version in VERSIONS {
+        Fixture::new("behind", version).assert_rejected(15, "may lack entry");
+        Fixture::new("grown", version).assert_rejected(15, "other members");
+    }
+    let fixture = Fixture::new("stopped", "3.7");
+    fs::copy(Fixture::new("behind", "3.7").db(), fixture.db()).expect("copied");
+    fixture.assert_rejected(15, "coredctl snapshot restore etcd.snap --data-dir '");
+}
+
+#[test]
+fn an_incomplete_or_mixed_directory_is_left_alone() {
+    let rejected = |reason, change: fn(&mut Fixture) -> io::Result<()>| {
+        let mut fixture = Fixture::new("stopped", "3.7");
+        change(&mut fixture).expect("changed");
+        fixture.assert_rejected(15, reason);
+    };
+    rejected("has no WAL", |it| fs::remove_file(it.segment()));
+    rejected("is not its database", |it| fs::remove_file(it.db()));
+    rejected("snap/db: ", |it| fs::write(it.db(), [7; 20480]));
+    rejected("names no member", |it| fs::write(it.segment(), []));
+    rejected("files of cored", |it| fs::write(it.config.member_dir().join(IDENTITY), ""));
+    rejected("logs of cored", |it| fs::write(it.config.wal_dir.join("00000-000000000001.wal"), ""));
+    rejected("are missing", |it| {
+        fs::write(it.config.wal_dir.join("0000000000000002-0000000000000099.wal"), "")
+    });
+}
+
+#[test]
+fn wal_corruption_never_hides_an_unapplied_entry() {
+    let fixture = Fixture::new("behind", "3.7");
+    let intact = fs::read(fixture.segment()).expect("readable");
+    let len = intact.iter().rposition(|byte| *byte != 0).expect("records") + 9;
+    let segments = wal::segments(&fixture.config.wal_dir).expect("readable");
+    let read = |bytes: &[u8]| {
+        fs::write(fixture.segment(), bytes).expect("written");
+        wal::read(&segments, 5).ok().map(|log| log.first_unapplied)
+    };
+    assert!(matches!(read(&intact[..len]), Some(Some(_))));
+    for at in 0..len {
+        let (mut flipped, mut zeroed) = (intact[..len].to_vec(), intact[..len].to_vec());
+        flipped[at] ^= 0x10;
+        zeroed[at..(at + 8).min(len)].fill(0);
+        assert!(read(&flipped) != Some(None) && read(&zeroed) != Some(None), "byte {at}");
+    }
+}
+
+#[test]
+fn nothing_is_converted_while_etcd_holds_one_of_its_locks() {
+    let fixture = Fixture::new("stopped", "3.7");
+    let lock = FileLock::try_new(File::open(fixture.db()).expect("a file")).expect("free");
+    fixture.assert_rejected(13, "locked");
+    drop(lock);
+
+    let segment = File::options().write(true).open(fixture.segment()).expect("a file");
+    // SAFETY: zeros are valid for the struct; the call only reads it.
+    unsafe {
+        let lock = libc::flock { l_type: libc::F_WRLCK as libc::c_short, ..std::mem::zeroed() };
+        assert_eq!(libc::fcntl(segment.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock), 0);
+    }
+    fixture.assert_rejected(13, "locked");
+}
+
+#[test]
+fn child_that_is_killed_at_a_step() {
+    let Ok(argument) = std::env::var(CHILD) else { return };
+    let (step, top) = argument.split_once(' ').expect("a step and a directory");
+    steps::plan(Some((step.parse().expect("a number"), Happens::Killed)));
+    convert(&config(Path::new(top))).expect("converted");
+}
+
+/// Runs a conversion with a fault injected at `step`. Returns whether that step was reached.
+fn interrupt(fixture: &Fixture, step: u64, happens: Happens) -> bool {
+    if happens == Happens::Full {
+        steps::plan(Some((step, happens)));
+        let result = convert(&fixture.config);
+        steps::plan(None);
+        return result.is_err();
+    }
+    let mut child = Command::new(std::env::current_exe().expect("the test binary"));
+    child.args(["--exact", "convert::tests::child_that_is_killed_at_a_step"]);
+    let output = child.env(CHILD, format!("{step} {}", fixture.top.path().display())).output();
+    let output = output.expect("it runs");
+    assert!(matches!(output.status.code(), Some(0 | 9)), "{output:?}");
+    !output.status.success()
+}
+
+#[test]
+fn after_a_crash_at_any_step_etcd_has_all_its_data_or_cannot_start_and_cored_continues() {
+    for happens in [Happens::Killed, Happens::Full] {
+        let mut commits = [0; 2];
+        for step in 0.. {
+            let mut fixture = Fixture::new("restored", "3.7");
+            if happens == Happens::Full {
+                fixture = fixture.with_wal_dir();
+            }
+            let original = fixture.files();
+            let is_interrupted = interrupt(&fixture, step, happens);
+            let is_committed = !data_dir::has_etcd_db(&fixture.config.member_dir());
+            assert!(fixture.db().exists() && (is_committed || fixture.has(&original)), "{step}");
+            commits[usize::from(is_committed)] += 1;
+            convert(&fixture.config).unwrap_or_else(|error| panic!("step {step}: {error}"));
+            fixture.assert_converted();
+            fixture.go_back();
+            assert!(fixture.has(&original), "step {step}");
+            convert(&fixture.config).expect("etcd's directory again");
+            if !is_interrupted {
+                break;
+            }
+        }
+        assert!(commits[0] > 10 && commits[1] > 5, "{commits:?}");
+    }
+}

@@ -1,0 +1,516 @@
+//! Creates and locks the data directory, and reads and writes the member's identity file.
+//!
+//! As in etcd, all state lives in the `member` subdirectory, which operators may move, archive or
+//! remove. Other files in the data directory are ignored. `docs/formats.md` lists the contents of
+//! `member`.
+//!
+//! The `identity` file consists of `key: value` lines. The last is the crc32c of those before it:
+//!
+//! ```text
+//! cored: member
+//! format: 4                     see `release::IDENTITIES`
+//! cluster: cdf818194e3a8c32     16 hexadecimal digits
+//! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
+//! mark: 5be1f0c98d21a743        the random directory ID
+//! lanes: 2                      never changes
+//! logs: 2                       logs 0…1 exist; startup fails if one is missing
+//! checkpoint: made              a checkpoint exists; startup fails if it is missing
+//! name: default                 --name at first startup
+//! members: [{"id":…}, …]        JSON; omitted if created as a single member
+//! configuration: 3              membership version, after joining or --force-new-cluster
+//! birth: 77aa12e00c3b94d1       the new incarnation ID, after --force-new-cluster
+//! check: 1a2b3c4d
+//! ```
+//!
+//! The file is replaced atomically: write and sync a new file, rename it, and sync the directory.
+//! `members` is the membership at first startup, or just this member after `--force-new-cluster`.
+//! Later changes are stored in the logs and the checkpoint.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use cored_config::{Config, MEMBER_DIR, Url};
+use cored_engine::replay::Start;
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::Members;
+use cored_store::format_version::{IDENTITIES, Release};
+use cored_store::redo::Configuration;
+use cored_wal::Owner;
+use cored_wal::disk::direct::FileLock;
+use cored_wal::disk::is_full;
+
+use super::{checkpoints, files, logs};
+use crate::Error;
+
+/// The format that this release writes, and the latest that it reads.
+const FORMAT: u8 = Release::OLDEST.newest(IDENTITIES);
+const FORMAT_MAX: u32 = Release::OWN.newest(IDENTITIES) as u32;
+
+/// The oldest format that this release reads.
+const FORMAT_MIN: u32 = 4;
+
+/// A new single member defaults to one lane per core, up to this many.
+const LANES_DEFAULT_MAX: u16 = 16;
+
+/// The default lane count for a cluster. It must be the same on all members, so it cannot depend on
+/// the core count; a member with fewer cores runs several lanes per core. Eight lanes let eight
+/// cores write. They cost little on a small machine, because a core's lanes share one disk write
+/// and one message per peer in each turn.
+const LANES_OF_CLUSTER: u16 = 8;
+
+pub(super) const IDENTITY: &str = "identity";
+const IDENTITY_NEW: &str = "identity.new";
+const LOCK: &str = "lock";
+
+/// etcd's database directory and database file.
+pub(super) const SNAP: &str = "snap";
+pub(super) const DB: &str = "snap/db";
+const DB_NEW: &str = "snap/db.new";
+
+/// The contents of `member/snap/db`. Scripts test for this file to see whether a member has data.
+/// etcd opens it before writing anything, and exits because it is not a database. Without it, etcd
+/// could start with an empty store.
+///
+/// The text is part of the format: any other content is treated as an etcd database.
+pub const DB_PLACEHOLDER: &str = "This member's data is in cored's format, which etcd cannot read. This file is no \
+    backup: use `etcdctl snapshot save`, or archive the whole directory `member` of a stopped member.\n";
+
+/// The contents of the identity file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    pub cluster: u64,
+    /// The member ID, never 0.
+    pub member: u64,
+    /// The directory ID, which distinguishes this directory from all others, even those of the same
+    /// member.
+    pub mark: u64,
+    pub lanes: u16,
+    /// Logs 0 to `logs - 1` exist.
+    pub logs: u16,
+    /// Whether a checkpoint exists, in which case the logs alone are incomplete.
+    pub checkpoint: bool,
+    /// `--name` when the directory was created.
+    pub name: String,
+    /// The membership when the directory was created; empty for a single member. After
+    /// `--force-new-cluster` it contains only this member, with a version higher than any before.
+    pub configuration: Configuration,
+}
+
+impl Identity {
+    /// The owner that this member's logs are tagged with.
+    pub fn owner(&self) -> Owner {
+        Owner { cluster: self.cluster, member: self.member }
+    }
+}
+
+/// A data directory that this process has locked.
+#[derive(Debug)]
+pub struct DataDirectory {
+    /// The `member` directory.
+    path: PathBuf,
+    identity: Identity,
+    _lock: FileLock,
+}
+
+impl DataDirectory {
+    /// Opens the data directory, creating it (mode 0700) if needed. Call after
+    /// [`convert`](super::convert::convert). A new directory gets `--lanes` lanes; for a single
+    /// member the default is one per core, up to [`LANES_DEFAULT_MAX`].
+    pub fn open<E: From<Error>>(
+        config: &Config,
+        bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,
+    ) -> Result<DataDirectory, E> {
+        let (path, lock) = make(config)?;
+        if let Some(identity) = read_identity(&path)? {
+            if let Some(asked) = config.lanes.filter(|asked| *asked != identity.lanes) {
+                return Err(Error::Lanes { path, asked, found: identity.lanes }.into());
+            }
+            if identity.configuration.members.is_empty() && config.initial_cluster.len() > 1 {
+                let path = path.display();
+                tracing::warn!(%path, "this member was created without others; --initial-cluster is ignored");
+            }
+            if config.discovery.is_some() {
+                let path = path.display();
+                tracing::warn!(%path, "discovery is ignored since the member is initialized already");
+            }
+            return Ok(DataDirectory { path, identity, _lock: lock });
+        }
+        let found = bootstrap()?;
+        let data_dir = DataDirectory { path, identity: identity(config, found)?, _lock: lock };
+        data_dir.write()?;
+        Ok(data_dir)
+    }
+
+    /// [`DataDirectory::open`] for a member that founds the cluster in its flags.
+    #[cfg(test)]
+    pub fn open_founding(config: &Config) -> Result<DataDirectory, Error> {
+        DataDirectory::open(config, || Ok((crate::initial_cluster::members(config)?, None)))
+    }
+
+    /// Opens and locks an existing member's data directory without otherwise modifying it.
+    pub fn existing(data_dir: &Path) -> Result<DataDirectory, Error> {
+        let path = member_dir(data_dir)?;
+        let Some(identity) = read_identity(&path)? else {
+            return Err(Error::NotOurs { path, why: "it has no identity".into() });
+        };
+        let lock = lock(&path)?;
+        Ok(DataDirectory { path, identity, _lock: lock })
+    }
+
+    /// Creates and locks a data directory. It has no identity file until [`DataDirectory::write`]
+    /// is called.
+    pub fn create(config: &Config, members: Members) -> Result<DataDirectory, Error> {
+        let identity = identity(config, (members, None))?;
+        let (path, lock) = make(config)?;
+        Ok(DataDirectory { path, identity, _lock: lock })
+    }
+
+    /// Removes, best effort, the files from [`DataDirectory::create`] and [`DataDirectory::write`].
+    pub fn abandon(self) {
+        for name in [IDENTITY, IDENTITY_NEW, DB, LOCK] {
+            let _ = fs::remove_file(self.path.join(name));
+        }
+        let _ = fs::remove_dir(self.path.join(SNAP));
+        let _ = fs::remove_dir(&self.path);
+    }
+
+    /// The `member` directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Returns whether the directory was created for a single-member cluster.
+    pub fn was_created_single(&self) -> bool {
+        self.identity.configuration.members.is_empty()
+    }
+
+    /// Returns the current membership: the recovered one if it is newer than the identity file's.
+    /// This member's name and client URLs come from its flags. Fails with [`Error::Removed`] if
+    /// it is no longer a member.
+    pub fn members(&self, config: &Config, start: &Start) -> Result<Members, Error> {
+        let strings = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
+        let Identity { cluster: cluster_id, member: own_id, mark, .. } = self.identity;
+        let mut configuration = self.identity.configuration.clone();
+        if configuration.members.is_empty() {
+            let peer_ur_ls = strings(&config.advertise_peer_urls);
+            let own = pb::Member { id: own_id, peer_ur_ls, ..pb::Member::default() };
+            configuration.members.push(own);
+        }
+        let logged = start.members.as_ref();
+        if let Some(newer) = logged.filter(|logged| logged.replaces(&configuration)) {
+            configuration.clone_from(newer);
+        }
+        let mut configuration = start.control.known_members(&configuration);
+        let own = configuration.members.iter_mut().find(|member| member.id == own_id);
+        let own = own.ok_or_else(|| Error::Removed { path: self.path.clone() })?;
+        let advertised = strings(&config.advertise_peer_urls);
+        if own.peer_ur_ls.iter().any(|url| !advertised.contains(url)) {
+            let (id, urls) = (format!("{own_id:x}"), advertised.join(","));
+            let known = own.peer_ur_ls.join(",");
+            tracing::warn!(
+                known,
+                advertised = urls,
+                "the other members look for this one at its old address. If it has moved, tell them: etcdctl member \
+                 update {id} --peer-urls={urls}"
+            );
+        }
+        own.name.clone_from(&config.name);
+        own.client_ur_ls = strings(&config.advertise_client_urls);
+        Ok(Members { cluster_id, own_id, mark, configuration })
+    }
+
+    /// Returns whether this member is joining an existing cluster and has no data yet.
+    pub fn joins_cluster(&self) -> bool {
+        self.identity.configuration.version > 0 && !self.has_data()
+    }
+
+    /// Returns whether there is data from an earlier run or a restore.
+    pub fn has_data(&self) -> bool {
+        self.identity.logs > 0 || self.identity.checkpoint
+    }
+
+    /// Durably removes all other members from the membership. `version` must exceed every earlier
+    /// membership version.
+    pub fn leave_others(&mut self, own: &pb::Member, version: u64) -> Result<(), Error> {
+        let own = pb::Member { is_learner: false, client_ur_ls: Vec::new(), ..own.clone() };
+        let marks = [(own.id, self.identity.mark)].into();
+        let (members, joining) = (vec![own], Vec::new());
+        // The old members ignore their removal, because this membership has a new incarnation ID.
+        self.identity.configuration =
+            Configuration { version, members, joining, marks, birth: random() };
+        self.write()
+    }
+
+    /// Returns the membership from [`DataDirectory::leave_others`] if it is not in the logs yet.
+    /// `logged` is the latest membership in the logs.
+    pub fn left_others(&self, logged: Option<&Configuration>) -> Option<&Configuration> {
+        // A member created as a single member has an empty membership here, so it does not match.
+        let own = Some(&self.identity.configuration).filter(|it| it.members.len() == 1);
+        own.filter(|own| logged.is_none_or(|logged| logged.version < own.version))
+    }
+
+    /// Records that logs 0 to `logs - 1` exist, so that startup fails if one goes missing.
+    pub fn note_logs(&mut self, logs: u16) -> Result<(), Error> {
+        if logs > self.identity.logs {
+            self.identity.logs = logs;
+            self.write()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the identity file.
+    ///
+    /// # Errors
+    /// [`Error::Directory`].
+    pub fn write(&self) -> Result<(), Error> {
+        let path = || self.path.join(IDENTITY);
+        write(&self.path, &self.identity)
+            .map_err(|source| Error::Directory { path: path(), source })
+    }
+
+    /// Sets [`Identity::checkpoint`], without writing the file.
+    pub fn note_checkpoint(&mut self) {
+        self.identity.checkpoint = true;
+    }
+}
+
+/// A nonzero random number.
+fn random() -> u64 {
+    logs::salt().max(1)
+}
+
+/// Writes the identity file in the `member` directory `path`, which this process must have locked.
+pub fn write(path: &Path, identity: &Identity) -> io::Result<()> {
+    let content = encode(identity);
+    files::replace(&path.join(IDENTITY), &path.join(IDENTITY_NEW), content.as_bytes())
+}
+
+/// Returns the path of the `member` directory, which need not exist.
+///
+/// Fails with [`Error::Preview`] for the layout of 0.1 and 0.2, which kept their files directly
+/// in the data directory, and with [`Error::NotOurs`] if `data_dir` is itself a `member`
+/// directory.
+pub fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
+    let member = data_dir.join(MEMBER_DIR);
+    let is_ours = |text: Vec<u8>| text.starts_with(b"cored: member\n");
+    if member.join(SNAP).exists() || !fs::read(data_dir.join(IDENTITY)).is_ok_and(is_ours) {
+        return Ok(member);
+    }
+    let path = data_dir.to_owned();
+    Err(match data_dir.join(DB).exists() {
+        true => Error::NotOurs { path, why: "it is the `member` subdirectory of one".into() },
+        false => Error::Preview { path },
+    })
+}
+
+/// Returns whether `member` contains a [`DB`] file other than [`DB_PLACEHOLDER`].
+pub(super) fn has_etcd_db(member: &Path) -> bool {
+    let mut start = Vec::new();
+    let limit = DB_PLACEHOLDER.len() as u64 + 1;
+    let read = File::open(member.join(DB)).and_then(|db| db.take(limit).read_to_end(&mut start));
+    read.is_ok() && start != DB_PLACEHOLDER.as_bytes()
+}
+
+/// Atomically replaces `member`'s [`DB`] file with the placeholder.
+pub(super) fn write_placeholder(member: &Path) -> io::Result<()> {
+    files::replace(&member.join(DB), &member.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
+}
+
+/// Creates the `member` directory and its [`DB`] file if they are missing, and locks it.
+fn make(config: &Config) -> Result<(PathBuf, FileLock), Error> {
+    let (data_dir, path) = (&config.data_dir, member_dir(&config.data_dir)?);
+    if path.join(checkpoints::DIRECTORY).exists() && !path.join(IDENTITY).exists() {
+        return Err(Error::NotOurs { path, why: "it has a checkpoint and no identity".into() });
+    }
+    let mode = fs::metadata(data_dir).map_or(0, |found| found.permissions().mode() & 0o777);
+    if mode & 0o077 != 0 {
+        let (path, mode) = (data_dir.display(), format!("{mode:o}"));
+        tracing::warn!(%path, mode, "other users may enter the data directory; mode 700 is recommended");
+    }
+    let failed = |source| Error::Directory { path: path.clone(), source };
+    files::make_directory(&path.join(SNAP)).map_err(failed)?;
+    let lock = lock(&path)?;
+    if !path.join(DB).exists() {
+        write_placeholder(&path).map_err(failed)?;
+    }
+    Ok((path, lock))
+}
+
+/// Locks the `member` directory.
+pub fn lock(path: &Path) -> Result<FileLock, Error> {
+    let directory = |source| Error::Directory { path: path.join(LOCK), source };
+    let mut options = OpenOptions::new();
+    let options = options.write(true).create(true).truncate(false).mode(files::FILE_MODE);
+    let lock = match options.open(path.join(LOCK)).and_then(FileLock::try_new) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            // The PID is only used in the error message.
+            let pid = fs::read_to_string(path.join(LOCK)).unwrap_or_default();
+            return Err(Error::Locked { path: path.to_owned(), pid: pid.trim().parse().ok() });
+        }
+        lock => lock.map_err(directory)?,
+    };
+    let file = lock.file();
+    // Overwrite the old PID and then truncate, which works even on a full disk.
+    let note = format!("{}\n", std::process::id());
+    let noted =
+        file.write_all_at(note.as_bytes(), 0).and_then(|()| file.set_len(note.len() as u64));
+    match noted {
+        Err(error) if !is_full(&error) => Err(directory(error)),
+        _ => Ok(lock),
+    }
+}
+
+fn encode(identity: &Identity) -> String {
+    let Identity { cluster, member, mark, lanes, logs, checkpoint, name, configuration } = identity;
+    let members = match configuration.members.as_slice() {
+        [] => String::new(),
+        _ => format!("members: {}\n", encode_members(configuration)),
+    };
+    let joined = match configuration.version {
+        0 => String::new(),
+        version => format!("configuration: {version}\n"),
+    };
+    let birth = match configuration.birth {
+        0 => String::new(),
+        birth => format!("birth: {birth:016x}\n"),
+    };
+    let checkpoint = if *checkpoint { "checkpoint: made\n" } else { "" };
+    let text = format!(
+        "cored: member\nformat: {FORMAT}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
+         mark: {mark:016x}\nlanes: {lanes}\nlogs: {logs}\n{checkpoint}name: {}\n{members}{joined}{birth}",
+        name.escape_default()
+    );
+    let check = crc32c::crc32c(text.as_bytes());
+    format!("{text}check: {check:08x}\n")
+}
+
+/// Reads the identity file in the `member` directory `path`, if it exists.
+pub fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
+    let file = path.join(IDENTITY);
+    let text = match fs::read_to_string(&file) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
+        Err(source) => return Err(Error::Directory { path: file, source }),
+    };
+    let not_ours = |why: &str| Error::NotOurs { path: path.to_owned(), why: why.to_owned() };
+    let line = |key: &str| {
+        text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).map(str::to_owned)
+    };
+    if line("cored").as_deref() != Some("member") {
+        return Err(not_ours("its identity file is not a member's"));
+    }
+    let format = line("format").and_then(|format| format.parse().ok());
+    match format {
+        // Only the `cored` and `format` lines are common to all formats.
+        Some(found) if found > FORMAT_MAX => {
+            return Err(Error::NewerFormat { path: file, found, supported: FORMAT_MAX });
+        }
+        Some(FORMAT_MIN..=FORMAT_MAX) => {}
+        Some(1..) => return Err(Error::Preview { path: path.to_owned() }),
+        _ => return Err(not_ours("its identity has no format")),
+    }
+    decode(&text, line).map(Some).ok_or_else(|| not_ours("its identity is corrupt"))
+}
+
+fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity> {
+    let checked = text.rfind("check: ")?;
+    // Compare as text: a bit flip can turn a hex digit to upper case without changing its value.
+    if line("check")? != format!("{:08x}", crc32c::crc32c(&text.as_bytes()[..checked])) {
+        return None;
+    }
+    let hex = |key: &str| u64::from_str_radix(&line(key)?, 16).ok();
+    let members = line("members").map_or(Some(Default::default()), |text| decode_members(&text))?;
+    let (members, joining) = members;
+    let version = line("configuration").map_or(Some(0), |version| version.parse().ok())?;
+    let (member, mark) = (hex("member").filter(|member| *member != 0)?, hex("mark")?);
+    let birth = if line("birth").is_some() { hex("birth")? } else { 0 };
+    let marks = if birth == 0 { BTreeMap::new() } else { [(member, mark)].into() };
+    Some(Identity {
+        cluster: hex("cluster")?,
+        member,
+        mark,
+        lanes: line("lanes")?.parse().ok().filter(|lanes| *lanes > 0)?,
+        logs: line("logs")?.parse().ok()?,
+        checkpoint: line("checkpoint").is_some(),
+        name: line("name")?,
+        configuration: Configuration { version, members, joining, marks, birth },
+    })
+}
+
+/// Builds a new member's identity. When joining an existing cluster, `joined` is that cluster's
+/// lane count.
+fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Result<Identity, Error> {
+    let Members { cluster_id, own_id, mut configuration, .. } = members;
+    // This member has no cluster data yet. The directory IDs arrive with the next membership in its
+    // log.
+    (configuration.marks, configuration.birth) = (BTreeMap::new(), 0);
+    if let Some((asked, found)) = config.lanes.zip(joined).filter(|(asked, found)| asked != found) {
+        return Err(Error::Lanes { path: config.data_dir.clone(), asked, found });
+    }
+    let default = match configuration.members.len() {
+        1 => config.cores.min(LANES_DEFAULT_MAX),
+        _ => LANES_OF_CLUSTER,
+    };
+    if configuration.members.len() == 1 {
+        configuration.members.clear();
+    }
+    Ok(Identity {
+        cluster: cluster_id,
+        member: own_id,
+        mark: random(),
+        lanes: joined.or(config.lanes).unwrap_or(default),
+        logs: 0,
+        checkpoint: false,
+        name: config.name.clone(),
+        configuration,
+    })
+}
+
+/// Encodes the membership for the identity file. It uses JSON because names may contain any
+/// character.
+fn encode_members(Configuration { members, joining, .. }: &Configuration) -> String {
+    let member = |member: &pb::Member| {
+        let id = format!("{:016x}", member.id);
+        let mut fields =
+            serde_json::json!({ "id": id, "name": member.name, "peer_urls": member.peer_ur_ls });
+        if member.is_learner {
+            fields["learner"] = true.into();
+        }
+        if joining.contains(&member.id) {
+            fields["joining"] = true.into();
+        }
+        fields
+    };
+    serde_json::Value::from(members.iter().map(member).collect::<Vec<_>>()).to_string()
+}
+
+/// Returns all members, and the IDs of those still joining.
+fn decode_members(text: &str) -> Option<(Vec<pb::Member>, Vec<u64>)> {
+    let members: serde_json::Value = serde_json::from_str(text).ok()?;
+    let members = members.as_array()?;
+    let member = |member: &serde_json::Value| {
+        let urls = member["peer_urls"].as_array()?.iter();
+        Some(pb::Member {
+            id: u64::from_str_radix(member["id"].as_str()?, 16).ok()?,
+            name: member["name"].as_str()?.to_owned(),
+            peer_ur_ls: urls.map(|url| url.as_str().map(str::to_owned)).collect::<Option<_>>()?,
+            client_ur_ls: Vec::new(),
+            is_learner: member["learner"] == true,
+        })
+    };
+    let found: Vec<pb::Member> = members.iter().map(member).collect::<Option<_>>()?;
+    let joining = found.iter().zip(members).filter(|(_, fields)| fields["joining"] == true);
+    let joining = joining.map(|(member, _)| member.id).collect();
+    Some((found, joining))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,586 @@
+//! The disk reserve: space that is set aside for when the disk fills up.
+//!
+//! It is a preallocated file named `reserve`. When a log or a checkpoint hits a full disk, the file
+//! is deleted so that both can continue, and core 0 reports the full disk to the engine. Once there
+//! is enough free space the file is recreated, and the disk no longer counts as full.
+//!
+//! The reserve scales with the store, so a small store needs little:
+//!
+//! ```text
+//! size =  segments + 2 × store  for the logs, at most 64 MiB for each core
+//!       + store                 for the next checkpoint, at most --checkpoint-wal-bytes and 256 MiB
+//!       rounded up to a power of two, at least 16 MiB, at most an eighth of the file system
+//! ```
+//!
+//! `segments` is the total size of each log's latest segment, which is also the size of its next
+//! one on a full disk. Logs still in their first segment are not counted. `store` is the checkpoint
+//! plus the newer in-memory versions. Log size is a poor predictor of the next checkpoint, because
+//! logs may be mostly padding and compacted history.
+//!
+//! If the logs and the data directory are on different file systems, each gets its own reserve.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cored_wal::disk::is_full;
+use cored_wal::{Disk, Log, Options, segment};
+
+use super::files::{self, FILE_MODE};
+
+pub const RESERVE: &str = "reserve";
+
+/// Cap on the checkpoint's share of the reserve.
+const CHECKPOINT_BYTES_MAX: u64 = 256 << 20;
+
+/// A reserve takes at most this fraction (1/n) of the file system, or one segment if that is more.
+const SIZE_DIVISOR: u64 = 8;
+
+/// A file system too small for a reserve stops counting as full once this fraction (1/n) of it is
+/// free.
+const FREE_DIVISOR: u64 = 4;
+
+/// Enough to start and checkpoint a small store.
+const RESERVE_BYTES_MIN: u64 = 16 << 20;
+
+/// The thread is woken when a core's share of the store has grown by an eighth plus this much. It
+/// is also the step in which a reserve shrinks: on ext4 with `discard`, durable writes stall while
+/// space is freed.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// Interval for polling free space after the reserve was released.
+const LOOK: Duration = Duration::from_secs(5);
+
+/// A log fails if it cannot write for this long. Until then, a new checkpoint or an operator may
+/// free space.
+const STUCK_MS: u64 = 30_000;
+
+/// Retry interval when a log cannot open its next segment because of the descriptor limit.
+const OPEN_RETRY_MS: u64 = 100;
+
+/// A handle to the reserves. Clones share the same state.
+#[derive(Clone)]
+pub struct DiskReserve {
+    state: Arc<State>,
+    /// Wakes the thread. A capacity of 1 suffices, because wake-ups coalesce.
+    full: SyncSender<()>,
+}
+
+struct State {
+    /// Held while changing a reserve or `short`.
+    reserves: Mutex<Vec<Reserve>>,
+    /// A log has hit a full disk, and the thread has not reacted yet.
+    wanted: AtomicBool,
+    /// The disk filled up and does not have enough free space yet.
+    is_full: AtomicBool,
+    /// Incremented whenever space may have become available.
+    again: AtomicU64,
+    /// A reserve is missing or too small.
+    short: AtomicBool,
+    /// The logs or the store have grown, so the reserves may have to grow.
+    grown: AtomicBool,
+    /// A checkpoint has completed, so the reserves may shrink. Before the first one, some cores may
+    /// not have reported their size.
+    may_shrink: AtomicBool,
+    /// The sum of the cores' latest [`LogReserve::set_store_bytes`] values.
+    store_bytes: AtomicU64,
+    wal_dir: PathBuf,
+}
+
+/// Disk usage, in bytes.
+#[derive(Clone, Copy, Debug)]
+struct Used {
+    /// Total size of each log's latest segment, excluding first segments.
+    segments: u64,
+    store: u64,
+}
+
+/// The not yet started thread that manages the reserves.
+pub struct ReserveThread {
+    state: Arc<State>,
+    full: Receiver<()>,
+}
+
+/// The reserve in one file system.
+#[derive(Debug)]
+struct Reserve {
+    directory: PathBuf,
+    /// Cap on the share for the next segments of the logs on this file system.
+    logs_bytes: u64,
+    /// Cap on the share for the next checkpoint.
+    checkpoint_bytes: u64,
+}
+
+impl DiskReserve {
+    /// Reserves nothing, for logs that are not on a file system.
+    pub fn without_reserve() -> DiskReserve {
+        DiskReserve::of(Vec::new(), Path::new("")).0
+    }
+
+    /// Must be called before anything is written to the directories. If there is no room for a
+    /// segment, the reserves are released immediately, because startup needs space too.
+    pub fn open(
+        data_dir: &Path,
+        wal_dir: &Path,
+        cores: u16,
+        checkpoint_wal_bytes: u64,
+    ) -> (DiskReserve, ReserveThread) {
+        let logs_bytes = u64::from(cores) * segment_bytes();
+        let checkpoint_bytes = checkpoint_wal_bytes.min(CHECKPOINT_BYTES_MAX);
+        let data = Reserve { directory: data_dir.to_owned(), logs_bytes, checkpoint_bytes };
+        let reserves = if device(data_dir) == device(wal_dir) {
+            vec![data]
+        } else {
+            let logs = Reserve { directory: wal_dir.to_owned(), logs_bytes, checkpoint_bytes: 0 };
+            vec![Reserve { logs_bytes: 0, ..data }, logs]
+        };
+        let (reserve, reserve_thread) = DiskReserve::of(reserves, wal_dir);
+        let is_full = |reserve: &Reserve| {
+            free(existing(&reserve.directory)).is_ok_and(|free| free < segment_bytes())
+        };
+        if reserve.state.reserves().iter().any(is_full) {
+            reserve.state.give_back();
+        }
+        (reserve, reserve_thread)
+    }
+
+    fn of(reserves: Vec<Reserve>, wal_dir: &Path) -> (DiskReserve, ReserveThread) {
+        let (full, received) = mpsc::sync_channel(1);
+        let state = Arc::new(State {
+            reserves: Mutex::new(reserves),
+            wanted: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
+            again: AtomicU64::new(0),
+            short: AtomicBool::new(false),
+            grown: AtomicBool::new(false),
+            wal_dir: wal_dir.to_owned(),
+            may_shrink: AtomicBool::new(false),
+            store_bytes: AtomicU64::new(0),
+        });
+        (DiskReserve { state: Arc::clone(&state), full }, ReserveThread { state, full: received })
+    }
+
+    /// Reports a full disk from a core. The thread releases the reserves, so the core does not
+    /// block.
+    fn found_full(&self) {
+        self.state.wanted.store(true, SeqCst);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        // A full channel already holds a wake-up, and a closed one means that the process is
+        // exiting.
+        let _ = self.full.try_send(());
+    }
+
+    /// Releases the reserves synchronously. Returns whether there were any.
+    pub fn give_back(&self) -> bool {
+        let released = self.state.give_back();
+        // The thread must start polling for free space.
+        self.wake();
+        released
+    }
+}
+
+impl ReserveThread {
+    /// Creates the reserves, whose directories must exist, and spawns the thread. It calls `ring`
+    /// when the cores should call [`LogReserve::turn`].
+    pub fn start(self, ring: impl Fn() + Send + 'static) -> io::Result<()> {
+        let ReserveThread { state, full } = self;
+        if !state.is_full.load(SeqCst) {
+            state.make();
+        }
+        let manage = move || {
+            // Use a deadline, because a growing store can wake this thread more often than it
+            // polls.
+            let mut poll_at = None;
+            loop {
+                let next = if state.short.load(SeqCst) {
+                    let poll_at = poll_at.get_or_insert_with(|| Instant::now() + LOOK);
+                    full.recv_timeout(poll_at.saturating_duration_since(Instant::now()))
+                } else {
+                    full.recv().map_err(|_| RecvTimeoutError::Disconnected)
+                };
+                match next {
+                    Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.give_back()),
+                    Ok(()) if state.grown.swap(false, SeqCst) => state.resize(),
+                    Ok(()) => {}
+                    Err(RecvTimeoutError::Timeout) => {
+                        state.look();
+                        poll_at = None;
+                    }
+                    Err(RecvTimeoutError::Disconnected) => return,
+                }
+                ring();
+            }
+        };
+        thread::Builder::new().name("reserve".to_owned()).spawn(manage).map(drop)
+    }
+}
+
+impl State {
+    fn reserves(&self) -> std::sync::MutexGuard<'_, Vec<Reserve>> {
+        self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Releases all reserves because the disk is full. Returns whether there were any.
+    fn give_back(&self) -> bool {
+        let mut released = false;
+        let reserves = self.reserves();
+        for reserve in reserves.iter() {
+            match reserve.give_back() {
+                Ok(0) => {}
+                Ok(bytes) => {
+                    released = true;
+                    let path = reserve.path();
+                    tracing::error!(path = %path.display(), bytes, "the disk is full; released the reserve");
+                }
+                Err(error) => {
+                    let path = reserve.path();
+                    tracing::error!(path = %path.display(), %error, "cannot release the reserve");
+                }
+            }
+        }
+        self.short.store(true, SeqCst);
+        drop(reserves);
+        self.is_full.store(true, SeqCst);
+        self.again.fetch_add(u64::from(released), SeqCst);
+        released
+    }
+
+    /// Runs every [`LOOK`] while a reserve is missing: tries to recreate it, and checks whether the
+    /// disk is still full.
+    fn look(&self) {
+        // Allocation can fail although space is reported as free, for example because of user
+        // quotas.
+        let is_refused = self.make();
+        let used = self.used();
+        let spaces: Vec<_> = {
+            let reserves = self.reserves();
+            let missing = reserves.iter().filter_map(|reserve| {
+                let space = space(&reserve.directory).ok()?;
+                (reserve.bytes() < reserve.wanted(used, space.size)).then_some(space)
+            });
+            missing.collect()
+        };
+        // Hysteresis: between the two thresholds nothing changes, so that writes do not flap
+        // between rejected and accepted.
+        if is_refused || spaces.iter().any(|space| space.free < segment_bytes()) {
+            self.is_full.store(true, SeqCst);
+        } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR)
+            && self.is_full.swap(false, SeqCst)
+        {
+            tracing::info!("the disk has space again");
+        }
+        self.again.fetch_add(1, SeqCst);
+    }
+
+    /// Creates any missing reserves for which there is room. Returns whether an allocation failed
+    /// because the disk is full.
+    fn make(&self) -> bool {
+        self.allocate_all(&self.reserves())
+    }
+
+    /// Resizes the reserves to match the logs and store, unless they have been released.
+    fn resize(&self) {
+        let reserves = self.reserves();
+        if self.short.load(SeqCst) {
+            return;
+        }
+        self.allocate_all(&reserves);
+        if self.may_shrink.swap(false, SeqCst) {
+            for reserve in reserves.iter() {
+                if let Err(error) = reserve.shrink(self.used()) {
+                    let path = reserve.path();
+                    tracing::warn!(path = %path.display(), %error, "cannot shrink the reserve");
+                }
+            }
+        }
+    }
+
+    fn allocate_all(&self, reserves: &[Reserve]) -> bool {
+        let (mut missing, mut is_refused) = (false, false);
+        let used = self.used();
+        for reserve in reserves {
+            let path = reserve.path();
+            match reserve.make(used) {
+                Ok(Made::Whole) => {}
+                Ok(Made::Now(bytes)) => {
+                    tracing::info!(path = %path.display(), bytes, "allocated the disk reserve");
+                }
+                Ok(Made::NoRoom) => missing = true,
+                Err(error) => {
+                    missing = true;
+                    is_refused |= is_full(&error);
+                    if !is_full(&error) {
+                        tracing::warn!(path = %path.display(), %error, "cannot allocate the disk reserve");
+                    }
+                }
+            }
+        }
+        if missing && !self.short.load(SeqCst) {
+            tracing::warn!("no room for a reserve; it will be allocated when space is available");
+        }
+        self.short.store(missing, SeqCst);
+        is_refused
+    }
+
+    fn used(&self) -> Used {
+        let entries = fs::read_dir(&self.wal_dir).into_iter().flatten().flatten();
+        let segments = entries.filter_map(|entry| {
+            let name = entry.file_name();
+            let (log, segment, suffix) = segment::parse_name(name.to_str()?)?;
+            (segment > 1 && suffix == "wal").then(|| ((log, segment), entry.path()))
+        });
+        let sorted: BTreeMap<_, _> = segments.collect();
+        let latest: BTreeMap<_, _> =
+            sorted.into_iter().map(|((log, _), path)| (log, path)).collect();
+        let segments = latest.values().map(|path| files::disk_bytes(path)).sum();
+        Used { segments, store: self.store_bytes.load(SeqCst) }
+    }
+}
+
+/// The outcome of [`Reserve::make`].
+enum Made {
+    /// The reserve was already large enough.
+    Whole,
+    /// The reserve was grown to this many bytes.
+    Now(u64),
+    /// There is not enough free space. Nothing has changed.
+    NoRoom,
+}
+
+impl Reserve {
+    fn path(&self) -> PathBuf {
+        self.directory.join(RESERVE)
+    }
+
+    /// The target size on a file system of `size` bytes.
+    fn wanted(&self, used: Used, size: u64) -> u64 {
+        let segments = (used.segments + 2 * used.store).min(self.logs_bytes);
+        let wanted = segments + used.store.min(self.checkpoint_bytes);
+        let most = (self.logs_bytes + self.checkpoint_bytes)
+            .min((size / SIZE_DIVISOR).max(segment_bytes()));
+        wanted.next_power_of_two().min(most).max(RESERVE_BYTES_MIN)
+    }
+
+    /// The current size, or 0 if the file is sparse.
+    fn bytes(&self) -> u64 {
+        let whole = |found: &fs::Metadata| found.blocks() * 512 >= found.len();
+        fs::metadata(self.path()).ok().filter(whole).map_or(0, |found| found.len())
+    }
+
+    /// Creates or grows the reserve, if that leaves room for the next segments.
+    fn make(&self, used: Used) -> io::Result<Made> {
+        let space = space(&self.directory)?;
+        let (has, bytes) = (self.bytes(), self.wanted(used, space.size));
+        if has >= bytes {
+            return Ok(Made::Whole);
+        }
+        if has == 0 {
+            self.give_back()?;
+        }
+        if space.free.saturating_add(has) < bytes + self.logs_bytes.max(segment_bytes()) {
+            return Ok(Made::NoRoom);
+        }
+        let mut options = OpenOptions::new();
+        let options = options.write(true).create(true).truncate(false).mode(FILE_MODE);
+        let made = allocate(&options.open(self.path())?, bytes);
+        if made.is_err() {
+            // A partial reserve would only use space that others need.
+            self.give_back()?;
+        }
+        made.map(|()| Made::Now(bytes))
+    }
+
+    /// Truncates the reserve if it is more than twice its target size.
+    fn shrink(&self, used: Used) -> io::Result<()> {
+        let (mut bytes, wanted) = (self.bytes(), self.wanted(used, space(&self.directory)?.size));
+        if bytes > 2 * wanted {
+            let file = OpenOptions::new().write(true).open(self.path())?;
+            while bytes > wanted {
+                bytes = (bytes - STEP_BYTES).max(wanted);
+                file.set_len(bytes)?;
+                file.sync_all()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the file and returns the number of bytes freed.
+    fn give_back(&self) -> io::Result<u64> {
+        let bytes = fs::metadata(self.path()).map_or(0, |found| found.blocks() * 512);
+        match fs::remove_file(self.path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            removed => removed.map(|()| bytes),
+        }
+    }
+}
+
+/// Connects a core's log to the reserves.
+pub struct LogReserve {
+    reserve: DiskReserve,
+    /// Closes client connections when the log has no descriptor for its next segment.
+    yield_descriptors: Box<dyn Fn()>,
+    /// The last value reported by [`LogReserve::take_change`].
+    is_full: bool,
+    again: u64,
+    refused: u64,
+    /// Number of segments that the log has started.
+    segments: u64,
+    /// This core's share of [`State::store_bytes`].
+    store_bytes: u64,
+    /// Whether a checkpoint has completed since `store_bytes` was set.
+    has_checkpointed: bool,
+    keeps_spares: bool,
+    stuck_since_ms: Option<u64>,
+    open_again_ms: u64,
+}
+
+impl LogReserve {
+    pub fn new(reserve: DiskReserve, yield_descriptors: Box<dyn Fn()>) -> LogReserve {
+        let (again, refused, segments) = (0, 0, 0);
+        LogReserve {
+            reserve,
+            yield_descriptors,
+            is_full: false,
+            again,
+            refused,
+            segments,
+            store_bytes: 0,
+            has_checkpointed: false,
+            keeps_spares: true,
+            stuck_since_ms: None,
+            open_again_ms: 0,
+        }
+    }
+
+    /// Call once per turn. Notifies the thread if the log has grown or has no space for its next
+    /// segment, and makes the log retry when space may be available. Fails if the log has failed or
+    /// has waited too long for space.
+    pub fn turn<D: Disk>(&mut self, log: &mut Log<D>, now_ms: u64) -> Result<(), cored_wal::Error> {
+        let state = &self.reserve.state;
+        let stats = log.stats();
+        if stats.segments_refused > self.refused {
+            self.refused = stats.segments_refused;
+            self.reserve.found_full();
+        }
+        if stats.segments > self.segments {
+            self.segments = stats.segments;
+            state.grown.store(true, SeqCst);
+            self.reserve.wake();
+        }
+        // Read before `short`: if the reserves are released in between, the next turn sees the new
+        // value.
+        let again = state.again.load(SeqCst);
+        if self.keeps_spares == state.short.load(SeqCst) {
+            self.keeps_spares = !self.keeps_spares;
+            log.keep_spares(self.keeps_spares)?;
+        }
+        if again > self.again {
+            self.again = again;
+            log.try_again()?;
+        } else if log.lacks_descriptor() && now_ms >= self.open_again_ms {
+            self.open_again_ms = now_ms + OPEN_RETRY_MS;
+            (self.yield_descriptors)();
+            log.try_again()?;
+        }
+        // While the next segment is being retried, the log is not stuck but its records are still
+        // waiting.
+        if !log.is_refused() || !log.pending() || log.in_flight() > 0 {
+            self.stuck_since_ms = None;
+            return Ok(());
+        }
+        let since_ms = *self.stuck_since_ms.get_or_insert(now_ms);
+        if log.is_stuck() && now_ms >= since_ms + STUCK_MS { log.give_up() } else { Ok(()) }
+    }
+
+    /// Call after each checkpoint, to let the log and the reserves shrink.
+    pub fn end_cycle<D: Disk>(&mut self, log: &mut Log<D>) -> Result<(), cored_wal::Error> {
+        self.has_checkpointed = true;
+        log.end_cycle()
+    }
+
+    /// Reports the memory and checkpoint bytes of this core's share of the store. Called several
+    /// times a second.
+    pub fn set_store_bytes(&mut self, bytes: u64) {
+        let has_checkpointed = std::mem::take(&mut self.has_checkpointed);
+        if has_checkpointed || bytes >= self.store_bytes + self.store_bytes / 8 + STEP_BYTES {
+            let state = &self.reserve.state;
+            let before = std::mem::replace(&mut self.store_bytes, bytes);
+            state.store_bytes.fetch_add(bytes.wrapping_sub(before), SeqCst);
+            state.may_shrink.fetch_or(has_checkpointed, SeqCst);
+            state.grown.store(true, SeqCst);
+            self.reserve.wake();
+        }
+    }
+
+    /// Returns whether the disk is full, if that has changed since the last call.
+    pub fn take_change(&mut self) -> Option<bool> {
+        let is_full = self.reserve.state.is_full.load(SeqCst);
+        (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(is_full)
+    }
+}
+
+/// Size and free space of a file system.
+struct Space {
+    size: u64,
+    /// Bytes available to non-root users.
+    free: u64,
+}
+
+fn space(path: &Path) -> io::Result<Space> {
+    let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
+    let mut found = std::mem::MaybeUninit::<libc::statvfs>::uninit();
+    // SAFETY: the path is NUL-terminated, and `found` is valid for writes.
+    if unsafe { libc::statvfs(path.as_ptr(), found.as_mut_ptr()) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: `statvfs` has initialised it.
+    let found = unsafe { found.assume_init() };
+    if found.f_blocks == 0 {
+        // This file system does not report its size.
+        return Ok(Space { size: 0, free: u64::MAX });
+    }
+    Ok(Space { size: found.f_blocks * found.f_frsize, free: found.f_bavail * found.f_frsize })
+}
+
+fn free(path: &Path) -> io::Result<u64> {
+    space(path).map(|space| space.free)
+}
+
+/// The nearest existing ancestor of `path`, including itself.
+fn existing(path: &Path) -> &Path {
+    let found = path.ancestors().find(|path| path.exists());
+    found.filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn device(path: &Path) -> Option<u64> {
+    fs::metadata(existing(path)).ok().map(|found| found.dev())
+}
+
+/// The size of a full-size segment.
+fn segment_bytes() -> u64 {
+    Options::default().segment_bytes
+}
+
+fn allocate(file: &fs::File, bytes: u64) -> io::Result<()> {
+    // SAFETY: `posix_fallocate` takes no pointers.
+    match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, bytes as libc::off_t) } {
+        0 => Ok(()),
+        error => Err(io::Error::from_raw_os_error(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

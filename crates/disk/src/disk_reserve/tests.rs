@@ -1,0 +1,160 @@
+//! Tests of allocating and releasing reserves, and of how logs react.
+
+use cored_wal::disk::memory::MemoryDisk;
+
+use super::*;
+
+fn directory() -> tempfile::TempDir {
+    let binary = std::env::current_exe().expect("the test binary");
+    let beside = binary.parent().expect("it is in a directory");
+    tempfile::tempdir_in(beside).expect("a temporary directory")
+}
+
+#[test]
+fn a_reserve_allocates_real_blocks_and_is_released_once() {
+    let directory = directory();
+    let path = directory.path();
+    let (reserve, _thread) = DiskReserve::open(path, &path.join("wal"), 2, 1 << 20);
+    assert_eq!(fs::read_dir(path).expect("a directory").count(), 0, "nothing is allocated yet");
+    reserve.state.make();
+    assert!(!reserve.state.short.load(SeqCst));
+    let file = fs::metadata(path.join(RESERVE)).expect("a reserve");
+    assert_eq!(file.len(), RESERVE_BYTES_MIN);
+    assert!(file.blocks() * 512 >= file.len(), "it has no holes");
+    assert!(reserve.give_back() && !path.join(RESERVE).exists());
+    assert!(reserve.state.short.load(SeqCst));
+    assert!(!reserve.give_back(), "it is released only once");
+    reserve.state.look();
+    assert!(!reserve.state.short.load(SeqCst) && path.join(RESERVE).exists(), "there is space");
+}
+
+#[test]
+fn a_sparse_reserve_is_recreated() {
+    let directory = directory();
+    let path = directory.path();
+    let sparse = fs::File::create(path.join(RESERVE)).expect("a file");
+    sparse.set_len(1 << 30).expect("its length");
+    let (reserve, _thread) = DiskReserve::open(path, path, 1, 0);
+    reserve.state.make();
+    let file = fs::metadata(path.join(RESERVE)).expect("a reserve");
+    assert_eq!(file.len(), RESERVE_BYTES_MIN);
+    assert!(file.blocks() * 512 >= file.len(), "it has no holes");
+}
+
+#[test]
+fn a_reserve_scales_with_segments_and_store_until_released() {
+    let directory = directory();
+    let path = directory.path();
+    let (reserve, _thread) = DiskReserve::open(path, path, 2, 1 << 20);
+    reserve.state.make();
+    let mib = || {
+        reserve.state.resize();
+        fs::metadata(path.join(RESERVE)).map_or(0, |found| found.blocks() / 2048)
+    };
+    // Only the latest segment of each log counts.
+    for (log, number, segment_mib, reserve_mib) in [(0, 2, 9, 16), (0, 3, 9, 16), (1, 2, 9, 32)] {
+        let segment = fs::File::create(path.join(segment::file_name(log, number))).expect("a file");
+        allocate(&segment, segment_mib << 20).expect("there is space");
+        assert_eq!(mib(), reserve_mib, "segment {number} of log {log}");
+    }
+    let mut core = LogReserve::new(reserve.clone(), Box::new(|| ()));
+    for (store_mib, reserve_mib) in [(10, 64), (100, 129), (0, 129)] {
+        core.set_store_bytes(store_mib << 20);
+        assert_eq!(mib(), reserve_mib, "a store of {store_mib} MiB");
+    }
+    let mut log = Log::open(MemoryDisk::new(1), Options::default(), |_| ()).expect("a log").0;
+    core.end_cycle(&mut log).expect("nothing fails");
+    core.set_store_bytes(0);
+    assert_eq!(mib(), 32, "it shrinks after a checkpoint");
+    assert!(reserve.give_back());
+    assert_eq!(mib(), 0);
+}
+
+/// Returns a log whose disk has room for only one segment and has failed to allocate the next.
+fn refused(reserve_of_log: &mut LogReserve) -> (MemoryDisk, Log<MemoryDisk>) {
+    let options = Options { segment_bytes: 1 << 20, ..Options::default() };
+    let disk = MemoryDisk::new(1);
+    disk.set_capacity(Some(1 << 20));
+    let mut log = Log::open(disk.clone(), options, |_| ()).expect("an empty log").0;
+    while !log.is_refused() {
+        log.append(0, 0, &[&[7; 100_000]]);
+        log.flush().expect("there is space for it");
+        log.complete().expect("nothing fails");
+        reserve_of_log.turn(&mut log, 0).expect("nothing fails");
+    }
+    reserve_of_log.turn(&mut log, 0).expect("nothing fails");
+    (disk, log)
+}
+
+fn fill(log: &mut Log<MemoryDisk>) {
+    while !log.is_stuck() {
+        log.append(0, 0, &[&[7; 100_000]]);
+        log.submit().expect("nothing fails");
+        log.complete().expect("nothing fails");
+    }
+}
+
+#[test]
+fn a_log_on_a_full_disk_releases_the_reserve_and_retries() {
+    let (reserve, reserve_thread) = DiskReserve::of(Vec::new(), Path::new(""));
+    let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
+    let (disk, mut log) = refused(&mut reserve_of_log);
+    assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread is woken");
+    assert!(reserve.state.wanted.load(SeqCst));
+    assert_eq!(reserve_of_log.take_change(), None);
+    assert!(!reserve.give_back(), "there is none");
+    assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread must start polling for space");
+    assert_eq!(reserve_of_log.take_change(), Some(true));
+    assert_eq!(reserve_of_log.take_change(), None, "reported only once");
+    fill(&mut log);
+    disk.set_capacity(None);
+    reserve_of_log.turn(&mut log, 0).expect("nothing fails");
+    assert!(log.is_stuck(), "free space has not been reported yet");
+    reserve.state.look();
+    assert_eq!(reserve_of_log.take_change(), Some(false));
+    reserve_of_log.turn(&mut log, STUCK_MS - 1).expect("there is space");
+    log.flush().expect("there is space");
+    assert!(!log.is_refused());
+    reserve_of_log.turn(&mut log, 2 * STUCK_MS).expect("it is not stuck any more");
+}
+
+#[test]
+fn a_log_stuck_past_the_timeout_fails_with_the_disk_error() {
+    let reserve = DiskReserve::without_reserve();
+    let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
+    let (_disk, mut log) = refused(&mut reserve_of_log);
+    reserve_of_log.turn(&mut log, 0).expect("it has space in its segment");
+    reserve_of_log.turn(&mut log, 2 * STUCK_MS).expect("it has space in its segment");
+    fill(&mut log);
+    reserve_of_log.turn(&mut log, 100_000).expect("it waits");
+    reserve.state.again.fetch_add(1, SeqCst);
+    reserve_of_log.turn(&mut log, 100_000 + STUCK_MS - 1).expect("it tries again");
+    log.complete().expect("nothing fails");
+    let error =
+        reserve_of_log.turn(&mut log, 100_000 + STUCK_MS).expect_err("the timeout has expired");
+    assert!(error.is_full(), "{error}");
+    assert!(log.flush().is_err(), "and it has failed");
+}
+
+#[test]
+fn the_thread_recreates_the_reserve_after_any_release() {
+    let directory = directory();
+    let (reserve, reserve_thread) = DiskReserve::open(directory.path(), directory.path(), 1, 0);
+    let (rung, rings) = mpsc::channel();
+    let ring = move || {
+        let _ = rung.send(());
+    };
+    reserve_thread.start(ring).expect("a thread");
+    let path = directory.path().join(RESERVE);
+    let wait_for_one = || {
+        while !path.exists() {
+            rings.recv_timeout(10 * LOOK).expect("the thread polls");
+        }
+    };
+    wait_for_one();
+    assert!(reserve.give_back() && !path.exists());
+    wait_for_one();
+    reserve.found_full();
+    rings.recv_timeout(10 * LOOK).expect("the thread is woken");
+    wait_for_one();
+}

@@ -1,0 +1,258 @@
+//! `cored dump`: prints a stopped member's identity, checkpoint manifests and log records, one item
+//! per line. Values and passwords are omitted.
+//!
+//! After corruption it continues with the next part of the directory. Like
+//! [`verify`](super::verify), it locks the directory but does not modify it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fmt;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use cored_config::WAL_DIR;
+use cored_engine::checkpoint_format::Manifest;
+use cored_engine::lane::describe;
+use cored_store::redo::Reader;
+use cored_store::types::{LaneId, Revision};
+use cored_wal::disk::direct::Way;
+use cored_wal::{Error as LogError, Owner};
+
+use super::checkpoints::{DIRECTORY, block_file, manifest_file, published, read_manifest};
+use super::data_dir::{self, Identity};
+use super::logs::Disks;
+use crate::Error;
+
+pub const USAGE: &str = "\
+Usage:
+  cored dump DIR [--wal-dir DIR] [--lane N] [--from REVISION]
+    Print the contents of the data directory DIR of a stopped server: its identity, the manifests
+    of its checkpoints, and the records of its logs, without values and passwords. --lane prints
+    only that lane's records, --from only those from that revision on. Nothing is
+    changed. Corruption is reported, and the dump continues with the next part. The exit
+    code is that of `cored verify`.
+";
+
+/// The arguments of `cored dump`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Options {
+    pub data_dir: PathBuf,
+    /// The WAL directory, if it is outside the data directory.
+    pub wal_dir: Option<PathBuf>,
+    /// Print only the log records of this lane.
+    pub lane: Option<u16>,
+    /// In each lane, start at the first log record with this revision or a later one.
+    pub from: Revision,
+}
+
+impl Options {
+    /// Parses the arguments after `cored dump`. Returns `None` if they are invalid.
+    #[must_use]
+    pub fn read(arguments: &[OsString]) -> Option<Options> {
+        let (data_dir, mut rest) = arguments.split_first()?;
+        if data_dir.as_encoded_bytes().starts_with(b"-") {
+            return None;
+        }
+        let data_dir = data_dir.into();
+        let mut options = Options { data_dir, wal_dir: None, lane: None, from: Revision::ZERO };
+        while let [flag, value, more @ ..] = rest {
+            match flag.to_str()? {
+                "--wal-dir" => options.wal_dir = Some(value.into()),
+                "--lane" => options.lane = Some(value.to_str()?.parse().ok()?),
+                "--from" => options.from = Revision(value.to_str()?.parse().ok()?),
+                _ => return None,
+            }
+            rest = more;
+        }
+        rest.is_empty().then_some(options)
+    }
+}
+
+/// Prints the contents of a data directory to `out`.
+///
+/// # Errors
+/// Returns the first corruption found, after printing everything that is readable. Fails
+/// immediately with [`Error::Locked`] if a member is using the directory, or [`Error::NotOurs`]
+/// if it has no identity file.
+pub fn dump(options: &Options, out: impl Write) -> Result<(), Error> {
+    let path = &data_dir::member_dir(&options.data_dir)?;
+    let read = data_dir::read_identity(path);
+    if let Ok(None) = read {
+        return Err(Error::NotOurs { path: path.clone(), why: "it has no identity".into() });
+    }
+    let _lock = data_dir::lock(path)?;
+    let mut dump = Dump { out: BufWriter::new(out), first: None };
+    let identity = match read {
+        Ok(identity) => identity,
+        Err(failure) => {
+            dump.fail("identity", failure);
+            None
+        }
+    };
+    if let Some(identity) = &identity {
+        dump.identity(identity);
+    }
+    dump.checkpoints(&path.join(DIRECTORY));
+    let inside = options.data_dir.join(WAL_DIR);
+    let wal_dir = options.wal_dir.as_deref().unwrap_or(&inside);
+    if let Err(failure) = dump.logs(wal_dir, identity.as_ref(), options) {
+        dump.fail("logs", failure);
+    }
+    // Standard output may be closed, for instance by `head`.
+    let _ = dump.out.flush();
+    dump.first.map_or(Ok(()), Err)
+}
+
+struct Dump<W: Write> {
+    out: BufWriter<W>,
+    /// The first failure.
+    first: Option<Error>,
+}
+
+impl<W: Write> Dump<W> {
+    fn line(&mut self, line: fmt::Arguments<'_>) {
+        // Standard output may be closed.
+        let _ = writeln!(self.out, "{line}");
+    }
+
+    /// Prints and records a failure in one part of the dump.
+    fn fail(&mut self, what: &str, failure: Error) {
+        self.line(format_args!("{what}: cannot continue: {failure}"));
+        self.first.get_or_insert(failure);
+    }
+
+    fn identity(&mut self, identity: &Identity) {
+        let Identity { cluster, member, lanes, logs, name, configuration, .. } = identity;
+        self.line(format_args!("member {member:x} of cluster {cluster:x}: name {name:?}"));
+        self.line(format_args!("identity: {lanes} lanes, {logs} logs"));
+        for member in &configuration.members {
+            let (id, name, urls) = (member.id, &member.name, member.peer_ur_ls.join(" "));
+            self.line(format_args!("identity: at first with member {id:x} {name:?} at {urls}"));
+        }
+    }
+
+    fn checkpoints(&mut self, directory: &Path) {
+        let numbers = match published(directory) {
+            Ok(numbers) => numbers,
+            Err(source) => {
+                let path = directory.to_owned();
+                return self.fail("checkpoints", Error::Directory { path, source });
+            }
+        };
+        if numbers.is_empty() {
+            self.line(format_args!("no checkpoint"));
+        }
+        for number in numbers {
+            match read_manifest(&manifest_file(directory, number)) {
+                Ok(manifest) => self.manifest(directory, &manifest),
+                Err(failure) => self.fail(&format!("checkpoint {number}"), failure),
+            }
+        }
+    }
+
+    fn manifest(&mut self, directory: &Path, manifest: &Manifest) {
+        let Manifest { number, at, compacted, cuts, control, blocks, .. } = manifest;
+        let live: u64 = blocks.iter().map(|block| u64::from(block.live)).sum();
+        let compacted = match *compacted {
+            Revision::NEVER => "never compacted".to_owned(),
+            revision => format!("compacted at {revision}"),
+        };
+        self.line(format_args!(
+            "checkpoint {number}: revision {at}, {compacted}, {live} keys in {} blocks",
+            blocks.len()
+        ));
+        for (lane, cut) in cuts.iter().enumerate() {
+            let (index, term) = (cut.index, cut.term);
+            self.line(format_args!(
+                "checkpoint {number}: lane {lane} up to entry {index} term {term}"
+            ));
+        }
+        let mut files: BTreeMap<u64, (usize, u64)> = BTreeMap::new();
+        for block in blocks {
+            let (count, bytes) = files.entry(block.file).or_default();
+            (*count, *bytes) = (*count + 1, *bytes + u64::from(block.len));
+        }
+        for (file, (count, bytes)) in files {
+            let path = block_file(directory, file);
+            let missing = if path.exists() { "" } else { ", MISSING" };
+            let path = path.display();
+            self.line(format_args!(
+                "checkpoint {number}: {count} blocks, {bytes} bytes in {path}{missing}"
+            ));
+        }
+        let mut reader = Reader::new(control);
+        loop {
+            match reader.record() {
+                Ok(Some(record)) => self.line(format_args!("checkpoint {number}: {record}")),
+                Ok(None) => return,
+                Err(malformed) => {
+                    let (path, why) = (manifest_file(directory, *number), malformed.to_string());
+                    let what = format!("checkpoint {number}");
+                    return self.fail(&what, Error::Checkpoint { path, why });
+                }
+            }
+        }
+    }
+
+    /// Prints the logs in `path`. Without an identity, the owner is taken from the log files.
+    fn logs(
+        &mut self,
+        path: &Path,
+        identity: Option<&Identity>,
+        options: &Options,
+    ) -> Result<(), Error> {
+        let expected = identity.map_or(0, |identity| identity.logs);
+        if expected == 0 && !path.exists() {
+            self.line(format_args!("no logs"));
+            return Ok(());
+        }
+        let (disks, found) = Disks::open(path, Way::Threads)?;
+        for log in (0..expected).filter(|log| !found.contains(log)) {
+            self.fail(&format!("log {log}"), Error::LogMissing { path: path.to_owned(), log });
+        }
+        let mut owner = identity.map(Identity::owner);
+        for log in found {
+            let mut read = self.log(&disks, log, owner.unwrap_or_default(), options);
+            if let (None, Err(LogError::Foreign { found, .. })) = (owner, &read) {
+                owner = Some(*found);
+                read = self.log(&disks, log, *found, options);
+            }
+            if let Err(source) = read {
+                self.fail(&format!("log {log}"), Error::Log { log, source });
+            }
+        }
+        Ok(())
+    }
+
+    fn log(
+        &mut self,
+        disks: &Disks,
+        log: u16,
+        owner: Owner,
+        options: &Options,
+    ) -> Result<(), LogError> {
+        // Lanes that have reached `options.from`.
+        let mut begun = BTreeSet::new();
+        let read = disks.verify(log, owner, |record| {
+            if options.lane.is_some_and(|lane| lane != record.lane) {
+                return;
+            }
+            let repeated = if record.carry { " (repeated)" } else { "" };
+            describe(LaneId(record.lane), record.kind, record.payload, |at, line| {
+                if at >= Some(options.from) {
+                    begun.insert(record.lane);
+                }
+                if options.from == Revision::ZERO || begun.contains(&record.lane) {
+                    self.line(format_args!("log {log}: {line}{repeated}"));
+                }
+            });
+        })?;
+        let (records, bytes) = (read.records, read.bytes);
+        self.line(format_args!("log {log}: the end, after {records} records, {bytes} bytes"));
+        if let Some(torn) = read.torn {
+            let (file, at) = (torn.file, torn.offset_bytes);
+            self.line(format_args!("log {log}: {file} has an unfinished write at byte {at}"));
+        }
+        Ok(())
+    }
+}

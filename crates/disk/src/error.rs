@@ -1,0 +1,156 @@
+//! Errors of a data directory, and the exit code that each one gives the process.
+
+use std::io;
+use std::path::PathBuf;
+
+use cored_engine::replay::RecoverError;
+use cored_wal::Error as LogError;
+use cored_wal::disk::is_full;
+
+use crate::initial_cluster;
+
+/// Why a data directory cannot be created, read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    InitialCluster(#[from] initial_cluster::Error),
+    /// Replaying the logs needs more memory than the process may use. Both values are in bytes.
+    #[error(
+        "the memory for this process (bytes) is {limit}, {needed} are needed: raise it with \
+         MemoryMax= of systemd, or --memory of docker, until a checkpoint has been written"
+    )]
+    Memory { limit: u64, needed: u64 },
+    #[error(
+        "this member was removed from its cluster. To take part again it has to be added as a new member: move {path} \
+         away, and see `etcdctl member add`"
+    )]
+    Removed { path: PathBuf },
+    #[error("{path} is locked by another process{}", holder(.pid))]
+    Locked { path: PathBuf, pid: Option<u32> },
+    /// An I/O error in the data directory.
+    #[error("{path}: {source}{}", remedy(is_full(.source)))]
+    Directory { path: PathBuf, source: io::Error },
+    /// The directory is not this member's data directory.
+    #[error("{path} is not a data directory of cored: {why}")]
+    NotOurs { path: PathBuf, why: String },
+    /// The directory contains etcd data that cannot be converted safely.
+    #[error(
+        "{path} has data of etcd that cored cannot convert: {why}. Nothing was changed. To move the data: start etcd, stop \
+         its clients, run `etcdctl snapshot save etcd.snap` once, and stop all members. Then run on each, with its own \
+         name and URL: {commands}"
+    )]
+    Etcd {
+        path: PathBuf,
+        why: String,
+        /// Shell commands that restore the snapshot in its place.
+        commands: String,
+    },
+    /// The directory was written by release 0.1 or 0.2.
+    #[error(
+        "{path} has data of cored 0.1 or 0.2, which this release cannot open. Nothing was changed. Start the old release \
+         again, and move the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save FILE`, \
+         `coredctl snapshot restore FILE --data-dir NEW` of this release, `cored --data-dir NEW`. Without downtime, from \
+         0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, \
+         `coredctl follow take-over`. See docs/operations/upgrades.md"
+    )]
+    Preview { path: PathBuf },
+    /// The file was written by a newer release.
+    #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
+    NewerFormat { path: PathBuf, found: u32, supported: u32 },
+    /// A log record was written by a newer release.
+    #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
+    NewerRecord {
+        /// Describes the record and its location.
+        what: String,
+    },
+    #[error(
+        "--lanes {asked} differs from the {found} lanes of {path}: the number is fixed when the \
+         data directory is created; omit the flag"
+    )]
+    Lanes { path: PathBuf, asked: u16, found: u16 },
+    #[error("{path} lacks log {log}, which this member has written: is it the right --wal-dir?")]
+    LogMissing {
+        /// The WAL directory.
+        path: PathBuf,
+        /// The ID of the first missing log.
+        log: u16,
+    },
+    /// The data directory is new, but the WAL directory already contains records.
+    #[error(
+        "{path} has the logs of an earlier member with the same IDs, and the data directory is new. The earlier writes \
+         would reappear: remove {path} if nobody needs them, or give another --wal-dir"
+    )]
+    EarlierLogs {
+        /// The WAL directory.
+        path: PathBuf,
+    },
+    /// A log could not be opened, or failed later.
+    #[error("log {log}: {source}{}", remedy(.source.is_full()))]
+    Log { log: u16, source: LogError },
+    /// A checkpoint is corrupt or incomplete.
+    #[error("checkpoint {path}: {why}; the logs no longer hold what it holds")]
+    Checkpoint {
+        /// The manifest's path.
+        path: PathBuf,
+        why: String,
+    },
+    #[error("the logs contradict each other: {0}")]
+    Recover(RecoverError),
+    #[error("log {log} holds records of lane {lane}, this member has {lanes} lanes")]
+    Lane { log: u16, lane: u16, lanes: u16 },
+}
+
+impl Error {
+    /// The exit code of the process; see the table in the operations guide.
+    pub fn code(&self) -> u8 {
+        match self {
+            Error::InitialCluster(_) => 1,
+            Error::Memory { .. } => 11,
+            Error::Locked { .. } => 13,
+            Error::Directory { .. } => 14,
+            Error::NotOurs { .. } | Error::EarlierLogs { .. } | Error::Etcd { .. } => 15,
+            Error::NewerFormat { .. } | Error::NewerRecord { .. } | Error::Preview { .. } => 16,
+            Error::Lanes { .. } => 17,
+            Error::LogMissing { .. } => 18,
+            Error::Log { source, .. } => match source {
+                LogError::Unsupported { .. } => 10,
+                LogError::Foreign { .. } | LogError::WrongLog { .. } => 15,
+                LogError::NewerFormat { .. } => 16,
+                LogError::Corrupt { .. } | LogError::Missing { .. } => EXIT_CORRUPT,
+                _ => 20,
+            },
+            Error::Removed { .. } => 22,
+            Error::Recover(_) | Error::Lane { .. } | Error::Checkpoint { .. } => EXIT_CORRUPT,
+        }
+    }
+}
+
+/// Advice for a binary that is older than its data.
+const DOWNGRADE_ADVICE: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
+     downgrade enable`, see docs/operations/upgrades.md";
+
+/// Advice for a full disk.
+fn remedy(is_full: bool) -> &'static str {
+    if !is_full {
+        return "";
+    }
+    ". Make room on its file system, some hundred MiB, and start the member again; do not delete files of the \
+     member, it needs all of them"
+}
+
+fn holder(pid: &Option<u32>) -> String {
+    pid.map_or_else(String::new, |pid| format!(" (process {pid})"))
+}
+
+/// The exit code when acknowledged data is corrupt or missing.
+pub const EXIT_CORRUPT: u8 = 19;
+
+impl From<RecoverError> for Error {
+    fn from(error: RecoverError) -> Error {
+        if error.is_newer() {
+            Error::NewerRecord { what: error.to_string() }
+        } else {
+            Error::Recover(error)
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! File operations: atomic replacement, durable directories, and hints for the page cache.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+/// Only the owner may read a member's files.
+pub const FILE_MODE: u32 = 0o600;
+pub const DIRECTORY_MODE: u32 = 0o700;
+
+/// A fault injection point, called before each disk operation of a checkpoint. Tests make it fail
+/// or kill the process.
+pub fn step() -> io::Result<()> {
+    #[cfg(test)]
+    steps::next()?;
+    Ok(())
+}
+
+/// Replaces `path` atomically and durably: a crash leaves either the old or the new content. The
+/// content is staged in `new`, which must be in the same directory.
+pub fn replace(path: &Path, new: &Path, content: &[u8]) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(FILE_MODE);
+    step()?;
+    let mut file = options.open(new)?;
+    step()?;
+    file.write_all(content)?;
+    step()?;
+    file.sync_all()?;
+    step()?;
+    fs::rename(new, path)?;
+    step()?;
+    sync_directory(path.parent().unwrap_or(path))
+}
+
+/// Makes the entries of a directory durable. An empty path is the current directory.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    let here = Path::new(".");
+    File::open(if path.as_os_str().is_empty() { here } else { path })?.sync_all()
+}
+
+/// Creates a directory and its missing parents, durably.
+pub fn make_directory(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
+    make_directory(parent)?;
+    DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
+    sync_directory(parent)
+}
+
+/// Creates an unnamed file in `directory`, creating the directory if needed. A crash leaves nothing
+/// behind.
+pub fn unnamed(directory: &Path) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).mode(FILE_MODE).custom_flags(libc::O_TMPFILE).open(directory)
+}
+
+/// Whether `path` still names this open file or directory.
+pub fn is_same(file: &File, path: &Path) -> io::Result<bool> {
+    let (opened, named) = (file.metadata()?, fs::metadata(path)?);
+    Ok((opened.dev(), opened.ino()) == (named.dev(), named.ino()))
+}
+
+/// The disk space used by a file, or recursively by a directory.
+pub fn disk_bytes(path: &Path) -> u64 {
+    let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
+    let within = match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| disk_bytes(&entry.path())).sum(),
+        Err(_) => 0,
+    };
+    // `st_blocks` counts units of 512 bytes on all file systems.
+    within + metadata.blocks() * 512
+}
+
+/// Disables kernel readahead for a file. On some machines readahead issues 8 MiB reads, which would
+/// delay WAL writes.
+pub fn without_readahead(file: &impl AsRawFd) {
+    // SAFETY: the call takes no pointers. If it fails, reads are only slower.
+    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) };
+}
+
+/// Sets `O_DIRECT`: reads and writes bypass the page cache, if the file system supports it.
+pub fn make_direct(file: &File) {
+    // SAFETY: the call takes no pointers. If it fails, the file keeps using the page cache.
+    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, libc::O_DIRECT) };
+}
+
+/// Evicts the file's clean pages from the page cache, so that the next read goes to the disk.
+pub fn forget_cached(file: &File) {
+    // SAFETY: the call takes no pointers. If it fails, the next read may miss a disk error.
+    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+}
+
+/// Starts writeback of a file range, so that the final sync has less to do.
+pub fn begin_writing(file: &File, offset: u64, len: usize) {
+    let (offset, len) = (offset as libc::off64_t, len as libc::off64_t);
+    // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
+#[cfg(test)]
+pub mod steps {
+    use std::cell::Cell;
+    use std::io;
+
+    /// A fault to inject.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Happens {
+        Full,
+        /// The process exits abruptly, as with `kill -9`.
+        Killed,
+    }
+
+    thread_local! {
+        static TAKEN: Cell<u64> = const { Cell::new(0) };
+        static PLANNED: Cell<Option<(u64, Happens)>> = const { Cell::new(None) };
+    }
+
+    /// Resets this thread's step counter to 0, and schedules a fault at the given step.
+    pub fn plan(planned: Option<(u64, Happens)>) {
+        TAKEN.set(0);
+        PLANNED.set(planned);
+    }
+
+    /// Number of steps since [`plan`].
+    pub fn taken() -> u64 {
+        TAKEN.get()
+    }
+
+    pub fn next() -> io::Result<()> {
+        let step = TAKEN.replace(TAKEN.get() + 1);
+        match PLANNED.get() {
+            Some((at, Happens::Full)) if at == step => {
+                Err(io::Error::from_raw_os_error(libc::ENOSPC))
+            }
+            Some((at, Happens::Killed)) if at == step => {
+                // SAFETY: `_exit` takes no pointers. This process is a test's child.
+                unsafe { libc::_exit(9) }
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! A member's data directory: its identity, logs and checkpoints, and the backup formats.
+//!
+//! **Invariants.** One process at a time holds the directory's lock. A file is written and synced
+//! before a rename makes it visible, so a crash leaves the old state or the new one. Corruption of
+//! acknowledged data is an [`Error`], never skipped.
+//!
+//! **It must not know** about executors, clients or connections to other members. Its calls block,
+//! so cores never make them.
+//!
+//! ```text
+//! data_dir         creates and locks it; the member's identity
+//! initial_cluster  the first membership, from the flags
+//! logs             opens and replays the logs      checkpoints  checkpoint files
+//! disk_reserve     space for a full disk           mapped       memory-mapped files
+//! files            atomic, durable file updates    backup       our format and etcd's (bbolt)
+//! restore          creates it from a backup        convert      converts etcd's in place
+//! verify, dump     check and print the directory of a stopped member
+//! ```
+
+pub mod backup;
+pub mod checkpoints;
+pub mod convert;
+pub mod data_dir;
+pub mod disk_reserve;
+pub mod dump;
+mod error;
+pub mod files;
+pub mod initial_cluster;
+pub mod logs;
+pub mod mapped;
+pub mod restore;
+pub mod verify;
+
+pub use data_dir::DB_PLACEHOLDER;
+pub use error::{EXIT_CORRUPT, Error};

@@ -1,0 +1,203 @@
+//! Creates a new member's data directory from a backup: a checkpoint and an identity file. The logs
+//! are created on first startup.
+//!
+//! The caller writes the checkpoint's blocks. The identity file is written last, so no member can
+//! start on an incomplete directory.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+use cored_config::Config;
+use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest};
+use cored_engine::lane::Cut;
+use cored_store::cluster::Members;
+use cored_store::format_version::Release;
+use cored_store::mvcc::base::BlockRef;
+use cored_store::mvcc::build::Sink;
+use cored_store::redo::{self, Record};
+use cored_store::types::Revision;
+use sha2::{Digest as _, Sha256};
+
+use super::checkpoints::{DIRECTORY, block_file, manifest_file};
+use super::data_dir::{DataDirectory, IDENTITY};
+use super::files::{DIRECTORY_MODE, FILE_MODE, make_directory, sync_directory};
+use crate::Error;
+
+/// The number of the first checkpoint and its block file.
+const NUMBER: u64 = 1;
+
+/// The restored state counts as each lane's first entry. A member with empty logs is therefore
+/// missing entries and must fetch a checkpoint (R14), instead of applying the logs to an empty
+/// store.
+const CUT: Cut = Cut { index: 1, term: 1 };
+
+/// The new member's initial state, except for its keys.
+#[derive(Debug)]
+pub struct Beginning {
+    pub at: Revision,
+    pub compacted: Revision,
+    /// Redo records of the control state.
+    pub control: Vec<u8>,
+    /// A fingerprint of the keys: the first bytes of the backup's SHA-256. The new cluster ID is
+    /// derived from it and the other fields, so it differs from the original's, and members
+    /// restored from different states reject each other. If `None`, the ID depends only on the
+    /// flags.
+    pub mark: Option<u64>,
+}
+
+impl Beginning {
+    /// A hash of the whole state, or `None` without a fingerprint.
+    fn hash(&self) -> Option<u64> {
+        let Beginning { at, compacted, control, mark } = self;
+        let numbers = [(*mark)?.to_le_bytes(), at.0.to_le_bytes(), compacted.0.to_le_bytes()];
+        let hash = Sha256::new().chain_update(numbers.concat()).chain_update(control).finalize();
+        Some(u64::from_be_bytes(*hash.first_chunk().expect("32 bytes")))
+    }
+}
+
+/// The restored member's IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Restored {
+    pub cluster: u64,
+    pub member: u64,
+}
+
+/// Creates the `member` directory in `config.data_dir`, which must not contain member data. `fill`
+/// writes all blocks and returns their references. On failure, the new files are removed.
+pub fn restore<E: From<Error>>(
+    config: &Config,
+    initial: Beginning,
+    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
+) -> Result<Restored, E> {
+    let mut of_backup = config.clone();
+    if let Some(hash) = initial.hash() {
+        of_backup.cluster_token += &format!("\0{hash:016x}");
+    }
+    restore_as(
+        config,
+        crate::initial_cluster::members(&of_backup).map_err(Error::from)?,
+        initial,
+        fill,
+    )
+}
+
+/// Like [`restore`], but with the given membership and IDs instead of deriving them from the flags
+/// and the fingerprint.
+pub(super) fn restore_as<E: From<Error>>(
+    config: &Config,
+    members: Members,
+    initial: Beginning,
+    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
+) -> Result<Restored, E> {
+    let existed = config.data_dir.is_dir();
+    let mut data_dir = DataDirectory::create(config, members)?;
+    let directory = data_dir.path().join(DIRECTORY);
+    if directory.exists() || data_dir.path().join(IDENTITY).exists() {
+        let (path, source) = (data_dir.path().to_owned(), io::ErrorKind::AlreadyExists.into());
+        return Err(Error::Directory { path, source }.into());
+    }
+    let done = write(&mut data_dir, &directory, initial, fill).and_then(|restored| {
+        // Create it as etcdutl does, because scripts move it into place or test for it.
+        let failed = |source| Error::Directory { path: config.wal_dir.clone(), source };
+        make_directory(&config.wal_dir).map_err(failed)?;
+        Ok(restored)
+    });
+    if done.is_err() {
+        // Only the first error is reported.
+        let _ = fs::remove_dir_all(&directory);
+        data_dir.abandon();
+        if !existed {
+            let _ = fs::remove_dir(&config.data_dir);
+        }
+    }
+    done
+}
+
+fn write<E: From<Error>>(
+    data_dir: &mut DataDirectory,
+    directory: &Path,
+    initial: Beginning,
+    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
+) -> Result<Restored, E> {
+    let failed = |path: &Path| {
+        let path = path.to_owned();
+        move |source| Error::Directory { path, source }
+    };
+    DirBuilder::new().mode(DIRECTORY_MODE).create(directory).map_err(failed(directory))?;
+    let path = block_file(directory, NUMBER);
+    let mut blocks = Blocks::create(&path).map_err(failed(&path))?;
+    let rows = fill(&mut blocks)?;
+    let bytes = blocks.finish().map_err(failed(&path))?;
+    if bytes == 0 {
+        fs::remove_file(&path).map_err(failed(&path))?;
+    }
+    let identity = data_dir.identity().clone();
+    let Beginning { at, compacted, mut control, .. } = initial;
+    let lanes = usize::from(identity.lanes);
+    // A cluster that started empty can have the same first entries, but its epochs contradict this
+    // one (R5).
+    let barriers = vec![(CUT.index, CUT.term); lanes];
+    let epoch = Record::Epoch { epoch: CUT.term, cut: at, barriers };
+    redo::encode(&mut control, &epoch, Release::OLDEST);
+    let manifest = Manifest {
+        number: NUMBER,
+        cluster: identity.cluster,
+        member: identity.member,
+        at,
+        compacted,
+        cuts: vec![CUT; lanes],
+        control,
+        blocks: rows,
+    };
+    let path = manifest_file(directory, NUMBER);
+    let publish = || -> io::Result<()> {
+        let mut file = create(&path)?;
+        file.write_all(&manifest.encode())?;
+        file.sync_all()?;
+        sync_directory(directory)
+    };
+    publish().map_err(failed(&path))?;
+    data_dir.note_checkpoint();
+    data_dir.write()?;
+    Ok(Restored { cluster: identity.cluster, member: identity.member })
+}
+
+fn create(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(path)
+}
+
+/// The block file that is being written.
+#[derive(Debug)]
+pub struct Blocks {
+    file: BufWriter<File>,
+    at: u64,
+}
+
+impl Blocks {
+    fn create(path: &Path) -> io::Result<Blocks> {
+        Ok(Blocks { file: BufWriter::with_capacity(1 << 20, create(path)?), at: 0 })
+    }
+
+    /// Syncs the file and returns its length.
+    fn finish(mut self) -> io::Result<u64> {
+        self.file.flush()?;
+        self.file.get_ref().sync_all()?;
+        Ok(self.at)
+    }
+}
+
+impl Sink for Blocks {
+    type Error = io::Error;
+
+    fn block(&mut self, bytes: &[u8]) -> io::Result<(u64, u64)> {
+        let offset = self.at;
+        self.file.write_all(bytes)?;
+        let end = offset + bytes.len() as u64;
+        self.at = end.next_multiple_of(ALIGN_BYTES);
+        let zeros = [0; ALIGN_BYTES as usize];
+        self.file.write_all(&zeros[..(self.at - end) as usize])?;
+        Ok((NUMBER, offset))
+    }
+}

@@ -1,0 +1,82 @@
+//! Verifies a stopped member's data directory: the identity file, every checkpoint block, and all
+//! logs. Unlike startup, it also finds corruption in blocks that are only read on demand.
+//!
+//! It locks the directory so that no member can start, but does not modify it.
+
+use std::fmt;
+use std::path::Path;
+
+use cored_config::WAL_DIR;
+use cored_store::types::Revision;
+
+use super::checkpoints::{Checkpoints, DIRECTORY, block_file};
+use super::data_dir::DataDirectory;
+use super::logs;
+use crate::Error;
+
+/// A summary of an intact data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verified {
+    pub cluster: u64,
+    pub member: u64,
+    /// Revision of the checkpoint, if there is one.
+    pub checkpoint: Option<Revision>,
+    /// Number of blocks in the checkpoint.
+    pub blocks: usize,
+    /// Number of live keys in the checkpoint.
+    pub keys: u64,
+    /// Number of records in the logs.
+    pub records: u64,
+    /// Total size of those records.
+    pub bytes: u64,
+}
+
+impl fmt::Display for Verified {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Verified { cluster, member, checkpoint, blocks, keys, records, bytes } = self;
+        writeln!(out, "member {member:x} of cluster {cluster:x}")?;
+        match checkpoint {
+            Some(at) => {
+                writeln!(
+                    out,
+                    "checkpoint at revision {at}: {keys} keys in {blocks} blocks, sound"
+                )?;
+            }
+            None => writeln!(out, "no checkpoint")?,
+        }
+        writeln!(out, "logs: {records} records, {bytes} bytes, sound")
+    }
+}
+
+/// Verifies `data_dir`, whose logs are in `wal_dir` (by default `data_dir/member/wal`). Returns the
+/// first error found, with the same message as startup would, or [`Error::Locked`] if a member is
+/// using the directory.
+pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Verified, Error> {
+    let opened = DataDirectory::existing(data_dir)?;
+    let identity = opened.identity();
+    let mut verified = Verified {
+        cluster: identity.cluster,
+        member: identity.member,
+        checkpoint: None,
+        blocks: 0,
+        keys: 0,
+        records: 0,
+        bytes: 0,
+    };
+    let checkpoints = Checkpoints::read(opened.path(), identity)?;
+    checkpoints.state()?;
+    if let Some(found) = checkpoints.newest() {
+        let (base, directory) = (&found.base, opened.path().join(DIRECTORY));
+        for number in 0..base.blocks().len() {
+            base.check_block(number).map_err(|corrupt| Error::Checkpoint {
+                path: block_file(&directory, corrupt.file),
+                why: corrupt.to_string(),
+            })?;
+        }
+        verified.checkpoint = Some(base.at());
+        (verified.blocks, verified.keys) = (base.blocks().len(), base.live());
+    }
+    let inside = data_dir.join(WAL_DIR);
+    (verified.records, verified.bytes) = logs::verify(&opened, wal_dir.unwrap_or(&inside))?;
+    Ok(verified)
+}

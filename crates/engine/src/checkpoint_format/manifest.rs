@@ -1,0 +1,216 @@
+//! The checkpoint manifest: revision, per-lane cuts, control state and block list.
+//!
+//! ```text
+//! offset  size  field, little-endian
+//!      0     8  magic       "coredman"
+//!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
+//!     12     4  version     1
+//!     16     8  bytes       of the whole manifest
+//!     24     8  number      of the checkpoint, consecutive
+//!     32     8  cluster
+//!     40     8  member
+//!     48     8  revision    R: the checkpoint contains everything up to this revision
+//!     56     8  compacted   revision of the last compaction; -1 if there was none
+//!     64     …  cuts        count (4), then per lane index (8) and term (8) of the last entry that it contains
+//!      .     …  control     length (4), then redo records: epochs, range map, leases and all other control state
+//!      .     …  blocks      count (4), then each as below, in key order
+//! ```
+//!
+//! Each block entry: file (8), offset (8), length (4), crc32c (4), keys (4), live keys (4),
+//! versions (4), leased keys (4), key and value bytes (8), oldest revision (8), latest revision
+//! (8), lowest compaction revision that would remove anything (8), first key (4-byte length, then
+//! the key).
+
+use bytes::BufMut;
+use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
+use cored_store::mvcc::base::BlockRef;
+use cored_store::redo::{Control, Reader, Record, Seen};
+use cored_store::types::Revision;
+
+use super::coding::{self, Malformed, put_string};
+use crate::lane::Cut;
+
+const MAGIC: &[u8; 8] = b"coredman";
+const CRC_AT: usize = 8;
+const COVERED_FROM: usize = 12;
+const BYTES_AT: usize = 16;
+const HEAD_BYTES: usize = 24;
+/// Encoded size of a block entry, excluding the bytes of its first key.
+const BLOCK_BYTES: usize = 76;
+
+/// Everything in a checkpoint except the keys, which are in the blocks.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Manifest {
+    /// Increases by one with each checkpoint of this member.
+    pub number: u64,
+    /// The cluster ID.
+    pub cluster: u64,
+    /// The ID of the member that took the checkpoint.
+    pub member: u64,
+    /// R: the blocks contain exactly the versions up to this revision.
+    pub at: Revision,
+    /// The revision of the last compaction.
+    pub compacted: Revision,
+    /// For each lane, the last entry up to which the checkpoint contains every record.
+    pub cuts: Vec<Cut>,
+    /// Redo records that rebuild the control state from empty. The result reflects every record up
+    /// to lane 0's cut, and possibly later ones.
+    pub control: Vec<u8>,
+    /// The blocks, in key order.
+    pub blocks: Vec<BlockRef>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ManifestError {
+    /// The magic number does not match.
+    #[error("it is not the manifest of a checkpoint")]
+    Foreign,
+    /// Written by a later release.
+    #[error("format {found} is newer than this release supports (up to {newest})", newest = Manifest::VERSION)]
+    Newer { found: u32 },
+    /// The checksum or the length is wrong.
+    #[error("it is corrupt: {0}")]
+    Damaged(&'static str),
+    /// The checksum matches, but the content is invalid.
+    #[error("its content is not valid: {0}")]
+    Malformed(#[from] Malformed),
+}
+
+impl Manifest {
+    /// The latest format this release supports.
+    pub const VERSION: u32 = Release::OWN.newest(MANIFESTS) as u32;
+
+    /// Iterates over the control state's records, each with its encoded bytes.
+    pub(super) fn records(&self) -> impl Iterator<Item = (Seen<'_>, &[u8])> {
+        let mut records = Reader::new(&self.control);
+        std::iter::from_fn(move || {
+            let begin = records.at();
+            let record = records.record().ok()??;
+            Some((record, &self.control[begin..records.at()]))
+        })
+    }
+
+    /// The oldest release that can read this checkpoint: the cluster version when it was taken.
+    #[must_use]
+    pub fn release(&self) -> Release {
+        let versions = self.records().filter_map(|(record, _)| match record {
+            Seen::Other(Record::Control { control: Control::Version(version), .. }) => {
+                Some(version)
+            }
+            _ => None,
+        });
+        match versions.last().unwrap_or_default() {
+            // The log after the checkpoint may still hold records in the newer format.
+            ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
+            version => version.release,
+        }
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(HEAD_BYTES + 256 + self.blocks.len() * 2 * BLOCK_BYTES);
+        out.put_slice(MAGIC);
+        out.put_u32_le(0);
+        let format = self.release().newest(MANIFESTS);
+        out.put_u32_le(format.into());
+        out.put_u64_le(0);
+        out.put_u64_le(self.number);
+        out.put_u64_le(self.cluster);
+        out.put_u64_le(self.member);
+        out.put_i64_le(self.at.0);
+        out.put_i64_le(self.compacted.0);
+        out.put_u32_le(count(self.cuts.len()));
+        for cut in &self.cuts {
+            out.put_u64_le(cut.index);
+            out.put_u64_le(cut.term);
+        }
+        put_string(&mut out, &self.control);
+        out.put_u32_le(count(self.blocks.len()));
+        for block in &self.blocks {
+            put_block(&mut out, block);
+        }
+        if format > 1 {
+            // A dummy field, to test format upgrades.
+            out.put_u64_le(0);
+        }
+        let bytes = out.len() as u64;
+        out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
+        let crc = crc32c::crc32c(&out[COVERED_FROM..]);
+        out[CRC_AT..COVERED_FROM].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// Decodes a manifest file. Corrupt length fields cannot cause large allocations.
+    pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
+        if !bytes.starts_with(MAGIC) {
+            return Err(ManifestError::Foreign);
+        }
+        if bytes.len() < HEAD_BYTES {
+            return Err(ManifestError::Damaged("it is truncated"));
+        }
+        let mut head = coding::Reader::new(&bytes[CRC_AT..HEAD_BYTES]);
+        let (crc, version, len) = (head.u32()?, head.u32()?, head.u64()?);
+        if crc32c::crc32c(&bytes[COVERED_FROM..]) != crc {
+            let cut = len > bytes.len() as u64;
+            let why = if cut { "it is truncated" } else { "its checksum is wrong" };
+            return Err(ManifestError::Damaged(why));
+        }
+        if version > Release::own().newest(MANIFESTS).into() {
+            return Err(ManifestError::Newer { found: version });
+        }
+        if len != bytes.len() as u64 {
+            return Err(ManifestError::Damaged("its length is wrong"));
+        }
+        let mut reader = coding::Reader::new(&bytes[HEAD_BYTES..]);
+        let manifest = Manifest {
+            number: reader.u64()?,
+            cluster: reader.u64()?,
+            member: reader.u64()?,
+            at: Revision(reader.i64()?),
+            compacted: Revision(reader.i64()?),
+            cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
+            control: reader.string()?.to_vec(),
+            blocks: reader.many(BLOCK_BYTES, block)?,
+        };
+        if version > 1 {
+            reader.u64()?;
+        }
+        reader.end()?;
+        Ok(manifest)
+    }
+}
+
+fn count(len: usize) -> u32 {
+    u32::try_from(len).expect("lane and block counts fit in a u32")
+}
+
+fn put_block(out: &mut Vec<u8>, block: &BlockRef) {
+    out.put_u64_le(block.file);
+    out.put_u64_le(block.offset);
+    for number in [block.len, block.crc, block.keys, block.live, block.versions, block.leased] {
+        out.put_u32_le(number);
+    }
+    out.put_u64_le(block.bytes);
+    for revision in [block.oldest, block.newest, block.garbage_from] {
+        out.put_i64_le(revision.0);
+    }
+    put_string(out, &block.first_key);
+}
+
+fn block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, Malformed> {
+    Ok(BlockRef {
+        file: reader.u64()?,
+        offset: reader.u64()?,
+        len: reader.u32()?,
+        crc: reader.u32()?,
+        keys: reader.u32()?,
+        live: reader.u32()?,
+        versions: reader.u32()?,
+        leased: reader.u32()?,
+        bytes: reader.u64()?,
+        oldest: Revision(reader.i64()?),
+        newest: Revision(reader.i64()?),
+        garbage_from: Revision(reader.i64()?),
+        first_key: reader.string()?.into(),
+    })
+}

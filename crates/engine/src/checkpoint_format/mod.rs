@@ -1,0 +1,16 @@
+//! The checkpoint manifest and the backup format.
+//!
+//! The block format is defined in [`mvcc::base`](cored_store::mvcc). The engine (`engine::checkpoint`)
+//! decides when to take a checkpoint, and `storage` writes the files.
+
+mod coding;
+mod join;
+mod manifest;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+
+pub use coding::Malformed;
+pub use join::Needs;
+pub use manifest::{Manifest, ManifestError};
+pub use snapshot::{ALIGN_BYTES, HEAD, Snapshot};

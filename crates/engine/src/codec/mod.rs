@@ -1,0 +1,235 @@
+//! Encoding and decoding of peer messages, independent of framing and sockets.
+//!
+//! See [`fields`](cored_store::redo::fields) for how integers, strings and structs are encoded. To keep
+//! releases compatible, tags are never reused and a variant's fields never change.
+//!
+//! ```text
+//! message   tag (1), then its fields
+//! raft      tag, lane, kind (1), mask, the integers selected by the mask, context, entries
+//! members   the membership as a redo record
+//! response  0, revision, reply; or an error code
+//! ```
+//!
+//! Raft messages omit sender and recipient, which the connection implies. Passwords are only ever
+//! sent as hashes.
+
+mod raft;
+
+use cored_proto::etcdserverpb::alarm_request::AlarmAction;
+use cored_store::format_version::{ERRORS, MESSAGES, REPLIES, REQUESTS, Release};
+use cored_store::redo::fields::{Field, Tagged};
+use cored_store::redo::{Malformed, Reader};
+use cored_store::{fields, variants};
+
+use crate::lane::{Committed, Cut, RaftMessage};
+use crate::request::validate;
+use crate::request::{
+    Answer, Error, MemberChange, MemberError, RangeReply, Reply, Request, RequestId, StatusReply,
+};
+use crate::{Asker, Frontier, PeerMessage};
+
+variants! { PeerMessage {
+    1 Raft(lane, message as raft),
+    2 AskEntries { lane, term, commit, last },
+    3 SendEntries { lane, term, previous, entries, last },
+    4 Frontier(frontier),
+    5 Forward { asker, request },
+    6 Answered { asker, answer as outcome },
+    7 NeedsCheckpoint { lane, kept },
+    8 Members(members),
+    9 Login(login),
+    10 Ping(number),
+    11 Pong(number),
+    12 Disk { is_full },
+} }
+
+/// The tags of a frontier, and of a variant with a dummy field for testing upgrades.
+#[cfg(feature = "next-release")]
+const FRONTIERS: [u8; 2] = [4, 13];
+
+// `Slice` is never forwarded: each member reads slices for its own clients, at a locally pinned
+// revision. `PeerHash` is sent as `HashKv`.
+variants! { Request {
+    1 Range(range),
+    2 Put(put),
+    3 DeleteRange(delete),
+    4 Txn(txn),
+    5 Compact { revision, physical },
+    6 LeaseGrant { id, ttl_s },
+    7 LeaseRevoke { id, forbidden },
+    8 LeaseKeepAlive { ids },
+    9 LeaseTimeToLive { id, keys },
+    10 LeaseLeases,
+    11 HashKv { revision },
+    12 Hash,
+    13 Alarm(alarm),
+    14 Checkpoint,
+    15 Status,
+    16 ReadIndex,
+    17 Publish(member),
+    22 CheckLeaseKeys { leases, forbidden },
+    23 Auth { by, command },
+    24 Downgrade { to },
+    flat Members,
+    never Slice Watermark Import PeerHash,
+} }
+
+variants! { MemberChange {
+    18 Add(member),
+    19 Remove(id),
+    20 Promote(id),
+    21 Update(member),
+} }
+
+variants! { Reply {
+    1 Range(range),
+    2 Put(put),
+    3 DeleteRange(delete),
+    4 Txn(txn),
+    5 Done,
+    6 Ttl(ttl_s),
+    7 Ttls(ttls),
+    8 TimeToLive { ttl_s, granted_s, keys },
+    9 Leases(leases),
+    10 Hash { hash, compact_revision, hash_revision },
+    11 Alarms(alarms),
+    12 Status(status),
+    13 Members(members),
+    never LongRange Slice,
+} }
+
+// Tag 0 is reserved for successful responses.
+variants! { Error {
+    5 LeaseExists,
+    6 NoSpace,
+    7 Corrupt,
+    8 TooManyRequests,
+    9 NoLeader,
+    10 LeaderChanged,
+    11 Stopped,
+    12 Timeout,
+    flat Refused Member Auth,
+} }
+
+variants! { MemberError {
+    13 Exists,
+    14 UrlExists,
+    15 NotFound,
+    16 NotLearner,
+    17 LearnerNotReady,
+    18 TooManyLearners,
+    19 NotEnoughStarted,
+} }
+
+fields! {
+    Cut { index, term }
+    Committed { index, term, data }
+    Frontier { epoch, at, commits, replicated }
+    Asker { session, core, id }
+    RequestId { number, permit }
+    Answer { revision, reply }
+    RangeReply { kvs, more, count }
+    StatusReply {
+        db_bytes, db_in_use_bytes, raft_term, raft_index, raft_applied_index, leader, is_disk_full, has_newer_formats,
+        alarms, members,
+    }
+}
+
+mod outcome {
+    use super::{Answer, Error, Field, Malformed, Reader, Tagged};
+
+    pub fn put(outcome: &Result<Answer, Error>, out: &mut Vec<u8>) {
+        match outcome {
+            Ok(answer) => {
+                out.push(0);
+                answer.put(out);
+            }
+            Err(error) => error.put(out),
+        }
+    }
+
+    pub fn get(from: &mut Reader<'_>) -> Result<Result<Answer, Error>, Malformed> {
+        match from.byte()? {
+            0 => Answer::get(from).map(Ok),
+            number => Error::get_fields(number, from).map(Err),
+        }
+    }
+}
+
+/// Appends a message in a format that `release` can read. Local Raft messages are skipped.
+pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
+    if let PeerMessage::Raft(_, message) = message
+        && !raft::is_sent(message)
+    {
+        return;
+    }
+    let from = out.len();
+    message.put(out);
+    #[cfg(feature = "next-release")]
+    if out[from] == FRONTIERS[0] && release.knows(MESSAGES, FRONTIERS[1]) {
+        out[from] = FRONTIERS[1];
+        0_u64.put(out);
+    }
+    release.check(MESSAGES, out[from]);
+    match message {
+        PeerMessage::Forward { request, .. } => release.check(REQUESTS, request.tag()),
+        PeerMessage::Answered { answer: Ok(answer), .. } => {
+            release.check(REPLIES, answer.reply.tag());
+        }
+        PeerMessage::Answered { answer: Err(error), .. } => release.check(ERRORS, error.tag()),
+        _ => {}
+    }
+}
+
+/// Decodes a frame sent by member `from` to member `to`, and calls `visit` for each message. Stops
+/// at the first message that is malformed or that `visit` rejects.
+pub fn decode<E: From<Malformed>>(
+    frame: &[u8],
+    from: u64,
+    to: u64,
+    mut visit: impl FnMut(PeerMessage) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut reader = Reader::new(frame);
+    while !reader.is_at_end() {
+        visit(match decode_one(&mut reader)? {
+            PeerMessage::Raft(lane, message) => {
+                PeerMessage::Raft(lane, RaftMessage { from, to, ..message })
+            }
+            PeerMessage::Forward { request, .. } if !is_valid(&request) => {
+                return Err(reader.malformed().into());
+            }
+            message => message,
+        })?;
+    }
+    Ok(())
+}
+
+fn decode_one(reader: &mut Reader<'_>) -> Result<PeerMessage, Malformed> {
+    #[cfg(feature = "next-release")]
+    if reader.clone().byte()? == FRONTIERS[1] {
+        reader.byte()?;
+        let frontier = PeerMessage::get_fields(FRONTIERS[0], reader)?;
+        reader.number()?;
+        return Ok(frontier);
+    }
+    PeerMessage::get(reader)
+}
+
+/// Whether the request would pass the API's validation, which the engine relies on.
+fn is_valid(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => validate::range(range).is_ok(),
+        Request::Put(put) => validate::put(put).is_ok(),
+        Request::DeleteRange(delete) => validate::delete_range(delete).is_ok(),
+        Request::Txn(txn) => validate::txn(txn, usize::MAX).is_ok(),
+        Request::LeaseGrant { id, ttl_s } => {
+            id.is_some() && (1..=validate::LEASE_TTL_MAX_S).contains(ttl_s)
+        }
+        Request::Alarm(alarm) => AlarmAction::try_from(alarm.action).is_ok(),
+        Request::Members(MemberChange::Add(member)) => member.id != 0,
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,107 @@
+//! The encoding of Raft messages. Most fields are usually zero, so a bit mask selects those that
+//! are present.
+
+use cored_store::redo::fields::{Field, number, string};
+use cored_store::redo::{Malformed, Reader};
+use raft::eraftpb::{Entry, MessageType};
+
+use crate::lane::{Committed, RaftMessage};
+
+/// The Raft message types sent between members. A type is encoded as its index here, so the order
+/// must never change.
+pub(super) const KINDS: [MessageType; 9] = [
+    MessageType::MsgAppend,
+    MessageType::MsgAppendResponse,
+    MessageType::MsgRequestVote,
+    MessageType::MsgRequestVoteResponse,
+    MessageType::MsgRequestPreVote,
+    MessageType::MsgRequestPreVoteResponse,
+    MessageType::MsgHeartbeat,
+    MessageType::MsgHeartbeatResponse,
+    MessageType::MsgTimeoutNow,
+];
+
+/// Mask bits 0 to 8 select the integer fields. These follow.
+const REJECT: u64 = 1 << 9;
+const CONTEXT: u64 = 1 << 10;
+const ENTRIES: u64 = 1 << 11;
+
+/// Whether the message is meant for other members.
+pub(super) fn is_sent(message: &RaftMessage) -> bool {
+    KINDS.contains(&message.msg_type)
+}
+
+pub(super) fn put(message: &RaftMessage, out: &mut Vec<u8>) {
+    let kind = KINDS.iter().position(|kind| *kind == message.msg_type);
+    out.push(kind.expect("local messages are never encoded") as u8);
+    let numbers = [
+        message.term,
+        message.log_term,
+        message.index,
+        message.commit,
+        message.commit_term,
+        message.request_snapshot,
+        message.reject_hint,
+        message.deprecated_priority,
+        message.priority as u64,
+    ];
+    let bits = numbers.iter().enumerate().map(|(bit, n)| u64::from(*n != 0) << bit);
+    let others = [
+        (REJECT, message.reject),
+        (CONTEXT, !message.context.is_empty()),
+        (ENTRIES, !message.entries.is_empty()),
+    ];
+    let others = others.iter().map(|(bit, is_there)| if *is_there { *bit } else { 0 });
+    let mask = bits.chain(others).sum::<u64>();
+    number(out, mask);
+    numbers.iter().filter(|n| **n != 0).for_each(|n| number(out, *n));
+    if mask & CONTEXT != 0 {
+        string(out, &message.context);
+    }
+    if mask & ENTRIES != 0 {
+        number(out, message.entries.len() as u64);
+        for entry in &message.entries {
+            number(out, entry.index);
+            number(out, entry.term);
+            string(out, &entry.data);
+        }
+    }
+}
+
+pub(super) fn get(from: &mut Reader<'_>) -> Result<RaftMessage, Malformed> {
+    let kind = KINDS.get(usize::from(from.byte()?)).ok_or_else(|| from.malformed())?;
+    let mask = from.number()?;
+    if mask >= 2 * ENTRIES {
+        return Err(from.malformed());
+    }
+    let mut number = |bit: u32| if mask >> bit & 1 == 1 { from.number() } else { Ok(0) };
+    let mut message = RaftMessage {
+        msg_type: *kind,
+        term: number(0)?,
+        log_term: number(1)?,
+        index: number(2)?,
+        commit: number(3)?,
+        commit_term: number(4)?,
+        request_snapshot: number(5)?,
+        reject_hint: number(6)?,
+        deprecated_priority: number(7)?,
+        priority: number(8)? as i64,
+        reject: mask & REJECT != 0,
+        ..RaftMessage::default()
+    };
+    if mask & CONTEXT != 0 {
+        message.context = Field::get(from)?;
+    }
+    if mask & ENTRIES != 0 {
+        // Copy the data, so that a long-lived entry does not keep its whole frame in memory.
+        let entries = Vec::<Committed>::get(from)?.into_iter();
+        let entries = entries.map(|Committed { index, term, data }| Entry {
+            index,
+            term,
+            data,
+            ..Entry::default()
+        });
+        message.entries = entries.collect();
+    }
+    Ok(message)
+}

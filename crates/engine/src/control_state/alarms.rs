@@ -1,0 +1,159 @@
+//! The set of active alarms and the requests they forbid. Deciding when to raise one happens
+//! elsewhere.
+
+use std::collections::BTreeSet;
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::redo::{FOLLOWS, FULL_DISK};
+use cored_store::txn::cost;
+use pb::AlarmType;
+
+use crate::request::{Error, Request};
+
+/// The active alarms, as (kind, member ID). Any integer is a valid kind, as in etcd.
+///
+/// Clients see [`FULL_DISK`] as `NOSPACE`, but the cluster clears it automatically, whereas an
+/// operator must clear `NOSPACE`. [`FOLLOWS`] is hidden from clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Alarms(BTreeSet<(i32, u64)>);
+
+impl FromIterator<pb::AlarmMember> for Alarms {
+    fn from_iter<T: IntoIterator<Item = pb::AlarmMember>>(alarms: T) -> Alarms {
+        Alarms(alarms.into_iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect())
+    }
+}
+
+impl Alarms {
+    /// Raises or clears a member's alarm, and returns whether anything changed. Clearing `NOSPACE`
+    /// also clears [`FULL_DISK`], because clients see the two as one alarm.
+    pub fn set(&mut self, alarm: i32, member: u64, on: bool) -> bool {
+        if on {
+            return self.0.insert((alarm, member));
+        }
+        let was_full = alarm == AlarmType::Nospace as i32 && self.0.remove(&(FULL_DISK, member));
+        self.0.remove(&(alarm, member)) || was_full
+    }
+
+    /// The (kind, member ID) pairs as logged, including internal kinds.
+    pub fn logged(&self) -> impl Iterator<Item = (i32, u64)> {
+        self.0.iter().copied()
+    }
+
+    /// Whether any member has this alarm.
+    #[must_use]
+    pub fn is_raised(&self, alarm: AlarmType) -> bool {
+        self.of(alarm as i32).next().is_some()
+    }
+
+    /// Whether this cluster is a standby.
+    #[must_use]
+    pub fn follows(&self) -> bool {
+        self.0.contains(&(FOLLOWS, 0))
+    }
+
+    /// Whether lease expiry is suspended. A corrupt store must not change on its own, and a
+    /// standby's leases expire at the source.
+    #[must_use]
+    pub fn keep_leases(&self) -> bool {
+        self.is_raised(AlarmType::Corrupt) || self.follows()
+    }
+
+    /// The alarms of one kind as clients see them. Kind 0 (`NONE`) selects all.
+    pub fn of(&self, alarm: i32) -> impl Iterator<Item = pb::AlarmMember> {
+        let (any, no_space) = (alarm == AlarmType::None as i32, AlarmType::Nospace as i32);
+        let shown = move |(kind, member_id)| match kind {
+            FULL_DISK if self.0.contains(&(no_space, member_id)) => None,
+            FULL_DISK => Some(pb::AlarmMember { member_id, alarm: no_space }),
+            FOLLOWS => None,
+            alarm => Some(pb::AlarmMember { member_id, alarm }),
+        };
+        self.logged().filter_map(shown).filter(move |shown| any || shown.alarm == alarm)
+    }
+
+    /// Returns the error for `request` if an alarm forbids it. As in etcd, `CORRUPT` forbids all
+    /// writes, `NOSPACE` forbids those that grow the store, and reads are always allowed. A standby
+    /// accepts key changes only from its source.
+    #[must_use]
+    pub fn refuse(&self, request: &Request) -> Option<Error> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let cost_bytes = cost_bytes(request)?;
+        if self.follows()
+            && matches!(request, Request::Put(_) | Request::Txn(_) | Request::DeleteRange(_))
+        {
+            return Some(Error::NoLeader);
+        }
+        if self.is_raised(AlarmType::Corrupt) {
+            Some(Error::Corrupt)
+        } else if cost_bytes > 0 && self.is_raised(AlarmType::Nospace) {
+            Some(Error::NoSpace)
+        } else {
+            None
+        }
+    }
+}
+
+/// How many bytes a request can add to the store, or `None` if it is not a write.
+#[must_use]
+pub fn cost_bytes(request: &Request) -> Option<u64> {
+    match request {
+        Request::Put(put) => Some(cost::put(put)),
+        Request::Txn(txn) if cost::only_reads(txn) => None,
+        Request::Txn(txn) => Some(cost::txn(txn)),
+        Request::LeaseGrant { .. } => Some(cost::LEASE_BYTES),
+        Request::DeleteRange(_) | Request::Compact { .. } | Request::LeaseRevoke { .. } => Some(0),
+        Request::Range(_)
+        | Request::Slice(_)
+        | Request::LeaseKeepAlive { .. }
+        | Request::LeaseTimeToLive { .. }
+        | Request::LeaseLeases
+        | Request::CheckLeaseKeys { .. }
+        | Request::HashKv { .. }
+        | Request::PeerHash { .. }
+        | Request::Hash
+        | Request::Alarm(_)
+        | Request::Members(_)
+        | Request::Auth { .. }
+        | Request::Checkpoint
+        | Request::Publish(_)
+        | Request::Downgrade { .. }
+        | Request::Status
+        | Request::ReadIndex
+        | Request::Import(_)
+        | Request::Watermark => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarms_are_kept_by_kind_and_member() {
+        let mut alarms = Alarms::default();
+        assert!(alarms.set(1, 9, true) && !alarms.set(1, 9, true));
+        assert!(alarms.set(7, 5, true) && alarms.set(1, 3, true));
+        let members =
+            |alarms: &Alarms, kind| alarms.of(kind).map(|a| a.member_id).collect::<Vec<_>>();
+        assert_eq!(members(&alarms, 0), [3, 9, 5]);
+        assert_eq!(members(&alarms, 1), [3, 9]);
+        assert!(alarms.is_raised(AlarmType::Nospace) && !alarms.is_raised(AlarmType::Corrupt));
+        assert!(alarms.set(1, 3, false) && !alarms.set(1, 3, false));
+        assert_eq!(members(&alarms, 1), [9]);
+    }
+
+    #[test]
+    fn clients_see_a_full_disk_as_no_space() {
+        let mut alarms = Alarms::default();
+        let no_space = AlarmType::Nospace as i32;
+        assert!(alarms.set(FULL_DISK, 3, true) && alarms.is_raised(AlarmType::Nospace));
+        assert!(alarms.set(no_space, 3, true), "the quota is reached, too");
+        let shown = [pb::AlarmMember { member_id: 3, alarm: no_space }];
+        assert_eq!(alarms.of(0).collect::<Vec<_>>(), shown, "one alarm");
+        assert!(alarms.set(FULL_DISK, 3, false));
+        assert_eq!(alarms.of(no_space).collect::<Vec<_>>(), shown, "the quota is still reached");
+        assert!(alarms.set(FULL_DISK, 3, true) && alarms.set(no_space, 3, false));
+        assert_eq!(alarms, Alarms::default(), "an operator clears both");
+    }
+}

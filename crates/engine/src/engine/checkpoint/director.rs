@@ -1,0 +1,539 @@
+//! The coordinator's side of checkpoints: decides when to start one and drives all cores through
+//! the steps.
+
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb::AlarmType;
+use cored_store::format_version::Downgrade;
+use cored_store::mvcc::base::{Base, Corrupt};
+use cored_store::mvcc::{Layer, Replaced};
+use cored_store::redo::{self, Record};
+use cored_store::types::{LaneId, Revision};
+
+use super::Message;
+use super::build::CheckpointBuild;
+use super::growth::Growth;
+use super::write_limit;
+use crate::engine::{Core, Decision, Effects, Note, Origin, Then};
+use crate::lane::Cut;
+use crate::order::{EpochRecord, Epochs, Pin};
+use crate::request::{Answer, Reply};
+
+/// Delay before a failed build is retried.
+const RETRY_MS: u64 = 5_000;
+
+/// Minimum log size for a final checkpoint at shutdown, which saves the next startup from replaying
+/// the logs.
+const STOP_MIN_BYTES: u64 = 1 << 20;
+
+/// The shutdown checkpoint is skipped if the previous checkpoint plus the logs exceed this size.
+/// Writing it would take longer than operators want to wait, and longer than replaying the logs.
+const QUICK_MAX_BYTES: u64 = 1 << 30;
+
+/// How long shutdown waits for the final checkpoint before abandoning it. No data is lost, because
+/// the logs contain everything.
+pub const STOP_MS: u64 = 5_000;
+
+/// Garbage alone triggers a checkpoint only if the previous one holds at least this many bytes of
+/// keys and values.
+const GARBAGE_MIN_BYTES: u64 = 16 << 20;
+
+/// While the disk is full, a checkpoint starts whenever the logs reach this size. Deletions are
+/// still allowed, and they grow the logs too.
+const FULL_LOG_BYTES: u64 = 16 << 20;
+
+/// If uncheckpointed versions use more memory than this, a checkpoint runs before the next range
+/// move. Sending this much to another core takes about a second.
+const MOVED_BYTES_MAX: u64 = 512 << 20;
+
+/// An early checkpoint, whose only purpose is to keep the logs small, starts when they exceed the
+/// store size by this much.
+const EARLY_LOG_BYTES: u64 = 16 << 20;
+
+/// Rate limit for early checkpoints while clients are writing: 1 MB/s. This keeps their cost well
+/// below 1 % of a CPU. A store that grows faster gets no early checkpoints.
+const EARLY_BYTES_PER_MS: u64 = 1_000;
+
+/// Clients are considered to be writing once the logs have grown by this much since the last
+/// checkpoint.
+const WRITING_LOG_BYTES: u64 = 1 << 20;
+
+/// The coordinator's checkpoint state: the checkpoint in progress, and the triggers for the next
+/// one.
+#[derive(Default)]
+pub struct Checkpointing {
+    /// See `Setup::checkpoint_bytes` and `Setup::memory_bytes_max`.
+    pub due: Growth,
+    /// See `Setup::logs_scale`.
+    pub logs_scale: bool,
+    stage: Stage,
+    /// Clients waiting for the current checkpoint.
+    waiting: Vec<Origin>,
+    /// Clients that arrived too late for it and are waiting for the next one.
+    next: Vec<Origin>,
+    /// The latest checkpoint.
+    base: Option<Arc<Base>>,
+    /// The number of reads that had hit a corrupt block in `base`, as of the last check.
+    bad_reads: u64,
+    /// The latest checkpoint has no history below this revision.
+    compacted: Revision,
+    /// The latest checkpoint's cut for each lane. Empty until this process has created a
+    /// checkpoint.
+    cuts: Vec<Cut>,
+    /// Log and memory usage reported by the cores since cuts were last collected.
+    grown: Growth,
+    /// Earlier usage that no finished checkpoint covers yet.
+    frozen: Growth,
+    /// The logs contain void records, so a checkpoint is wanted before it is due. Once an epoch
+    /// record has voided them, recovery has to read the logs twice.
+    wanted: bool,
+    /// When the logs reached [`WRITING_LOG_BYTES`].
+    writing_since_ms: Option<u64>,
+    /// Whether the checkpoint in progress is an early one; see [`EARLY_LOG_BYTES`].
+    is_early: bool,
+    /// During a downgrade, whether the older release can read the latest or in-progress checkpoint.
+    is_older: bool,
+    /// The per-core client write limit in bytes per second, if any.
+    write_limit: Option<u64>,
+    /// The number of cores that have sent their final growth report at shutdown.
+    stopping: u16,
+    /// At shutdown, the deadline for the checkpoint in progress.
+    stop_ms: Option<u64>,
+}
+
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Idle,
+    /// Collecting cuts from `missing` cores. `again` is set if the epoch ended meanwhile, so that
+    /// all cores must be asked again.
+    Marking { missing: u16, cuts: Vec<Cut>, reach: Revision, again: bool },
+    /// Waiting until W ≥ `reach` and no range move is in progress.
+    AwaitingWatermark { cuts: Vec<Cut>, reach: Revision },
+    /// Waiting for all cores to freeze their shards. The pin stops garbage collection above R until
+    /// then.
+    Freezing { missing: u16, build: CheckpointBuild, _pin: Pin },
+    /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
+    Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
+    /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
+    /// replaced.
+    Swapping { missing: u16, dropped: Vec<Replaced> },
+}
+
+impl Checkpointing {
+    /// `base` is the latest checkpoint, if any. `wanted` requests another one before it is due.
+    pub fn new(
+        base: Option<Arc<Base>>,
+        wanted: bool,
+        due: Growth,
+        logs_scale: bool,
+    ) -> Checkpointing {
+        Checkpointing { base, wanted, due, logs_scale, ..Checkpointing::default() }
+    }
+
+    /// Whether range moves are blocked because layers are frozen.
+    pub fn excludes_moves(&self) -> bool {
+        matches!(
+            self.stage,
+            Stage::Freezing { .. } | Stage::Building { .. } | Stage::Swapping { .. }
+        )
+    }
+
+    /// Whether so much data is uncheckpointed that a range move would be slow.
+    pub fn lacks_much(&self) -> bool {
+        self.grown.memory_bytes > MOVED_BYTES_MAX
+    }
+
+    pub fn begin_before_move(&mut self, core: &mut Core, fx: &mut Effects) {
+        if matches!(self.stage, Stage::Idle) {
+            self.decide("a range is about to move", core, fx);
+        }
+    }
+
+    /// Whether shutdown may complete: all cores have sent their final report, and no checkpoint is
+    /// being waited for.
+    pub fn is_quiet(&self, cores: u16) -> bool {
+        let is_idle = self.stop_ms.is_none() || matches!(self.stage, Stage::Idle);
+        is_idle && self.stopping == cores
+    }
+
+    fn base_bytes(&self) -> u64 {
+        self.base.as_ref().map_or(0, |base| base.file_bytes())
+    }
+
+    /// The target progress of the build. 100 if clients are waiting for this checkpoint or the
+    /// next, or if writes are throttled.
+    fn build_percent(&self) -> u8 {
+        if !self.waiting.is_empty() || !self.next.is_empty() || self.write_limit.is_some() {
+            return 100;
+        }
+        write_limit::build_percent(self.due(), self.grown)
+    }
+
+    fn is_quick(&self) -> bool {
+        self.base_bytes() + self.grown.log_bytes <= QUICK_MAX_BYTES
+    }
+
+    fn is_early_due(&self, in_use: u64, now_ms: u64) -> bool {
+        let store_bytes = in_use.max(self.base_bytes());
+        let is_cheap = |since_ms| now_ms >= since_ms + store_bytes / EARLY_BYTES_PER_MS;
+        self.logs_scale
+            && self.grown.log_bytes >= store_bytes + EARLY_LOG_BYTES
+            && self.writing_since_ms.is_some_and(is_cheap)
+    }
+
+    /// The revision that W must reach, if the stage is `AwaitingWatermark`.
+    pub fn awaits(&self) -> Option<Revision> {
+        match &self.stage {
+            Stage::AwaitingWatermark { reach, .. } => Some(*reach),
+            _ => None,
+        }
+    }
+
+    /// Returns the error if a read has hit a corrupt checkpoint block since the last call.
+    pub fn new_fault(&mut self, core: &Core) -> Option<Corrupt> {
+        let bad_reads = core.bad_reads();
+        let before = std::mem::replace(&mut self.bad_reads, bad_reads);
+        if bad_reads == before || bad_reads == 0 {
+            return None;
+        }
+        core.lanes.first().and_then(|state| state.shard.store().fault())
+    }
+
+    /// Starts a checkpoint to free log space on a full disk. `is_new` is set if the disk has just
+    /// become full.
+    pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
+        let helps = is_new || self.grown.log_bytes >= FULL_LOG_BYTES;
+        if helps && matches!(self.stage, Stage::Idle) {
+            self.decide("the disk is full", core, fx);
+        }
+    }
+
+    /// During a downgrade, whether this member still has data that the older release cannot read.
+    pub fn has_newer_formats(&self, core: &Core) -> bool {
+        let is_older = self.is_older && matches!(self.stage, Stage::Idle);
+        let own = core.releases.get(&core.members.id);
+        core.control.version.downgrade != Downgrade::No
+            && own.is_some_and(|own| *own > core.release())
+            && !is_older
+    }
+
+    /// Resets `is_older`. After a version change, such as a restarted downgrade, records and
+    /// checkpoints may use newer formats again.
+    pub fn version_changed(&mut self) {
+        self.is_older = false;
+    }
+
+    /// Responds to `origin` once a checkpoint contains everything written so far.
+    pub fn ask(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
+        match self.stage {
+            Stage::Idle => {
+                self.waiting.push(origin);
+                self.begin_for_clients(core, fx);
+            }
+            // R is not chosen yet, so this checkpoint will cover the client's writes.
+            Stage::Marking { .. } | Stage::AwaitingWatermark { .. } => self.waiting.push(origin),
+            _ => {
+                self.next.push(origin);
+                fx.build_percent = 100;
+            }
+        }
+    }
+
+    pub fn begin_for_clients(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.decide("a client requested it", core, fx);
+    }
+
+    /// Starts a checkpoint if one is due, retries a failed build, and speeds up a build that is
+    /// falling behind.
+    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
+        let watermark = core.order.watermark();
+        let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
+        let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
+        // These alarms need an operator to free space or investigate corruption. They postpone only
+        // checkpoints whose purpose is a faster startup.
+        let alarmed = core.control.alarms.is_raised(AlarmType::Nospace)
+            || core.control.alarms.is_raised(AlarmType::Corrupt);
+        let is_memory_due = self.grown.memory_bytes >= self.due.memory_bytes;
+        let due = is_memory_due || self.grown.log_bytes >= self.due().log_bytes;
+        let build_percent = self.build_percent();
+        let has_newer_formats = self.has_newer_formats(core);
+        match &mut self.stage {
+            Stage::Idle => {
+                // At least half of the checkpoint is garbage, and a new compaction lets us remove
+                // some of it.
+                let kept = self.base.as_ref().map_or(0, |base| base.logical_bytes());
+                let more = compacted > self.compacted;
+                let garbage = kept >= GARBAGE_MIN_BYTES && more && in_use < kept / 2;
+                // Reading the logs twice is faster than writing a large checkpoint.
+                let wanted = self.wanted && self.is_quick() && !alarmed;
+                let reasons = [
+                    (is_memory_due, "new versions use a lot of memory"),
+                    (due, "the logs are large"),
+                    (garbage, "half of the last one is garbage"),
+                    (wanted, "the logs have void records"),
+                    (
+                        has_newer_formats
+                            && core.is_open()
+                            && core.control.version.downgrade == Downgrade::Written,
+                        "the cluster is being downgraded",
+                    ),
+                ];
+                if let Some((_, reason)) = reasons.iter().find(|(holds, _)| *holds) {
+                    self.decide(reason, core, fx);
+                } else if self.is_early_due(in_use, core.now_ms()) {
+                    self.decide("the logs are much larger than the store", core, fx);
+                    self.is_early = true;
+                }
+            }
+            Stage::Building { build, retry_at_ms }
+                if retry_at_ms.is_some_and(|at| at <= core.now_ms()) =>
+            {
+                *retry_at_ms = None;
+                build.compact(compacted);
+                fx.build = Some(Box::new(build.clone()));
+            }
+            Stage::Building { .. } => fx.build_percent = build_percent,
+            _ => {}
+        }
+        self.limit_writes(core, fx);
+    }
+
+    /// Starts a checkpoint if another member needs one. Called every turn, because that member is
+    /// blocked.
+    pub fn begin_if_requested(&mut self, core: &mut Core, fx: &mut Effects) {
+        let can_begin = matches!(self.stage, Stage::Idle) && !core.is_stopping();
+        if can_begin && core.order.take_checkpoint_request() {
+            self.decide("another member needs it", core, fx);
+        }
+    }
+
+    /// Starts a final checkpoint at shutdown, if the logs are large enough and it will be quick.
+    fn stop(&mut self, core: &mut Core, fx: &mut Effects) {
+        if !self.is_quick() {
+            return;
+        }
+        self.stop_ms = Some(core.now_ms() + STOP_MS);
+        if matches!(self.stage, Stage::Idle) && self.grown.log_bytes >= STOP_MIN_BYTES {
+            self.decide("the member is stopping", core, fx);
+        }
+    }
+
+    /// Abandons the shutdown checkpoint after [`STOP_MS`].
+    pub fn stop_tick(&mut self, core: &Core) {
+        self.stop_ms.take_if(|at| *at <= core.now_ms());
+    }
+
+    /// Logs `reason` and starts a checkpoint.
+    fn decide(&mut self, reason: &'static str, core: &mut Core, fx: &mut Effects) {
+        let Growth { log_bytes, memory_bytes } = self.grown;
+        let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
+        fx.notes.push(Note::Decision(decision));
+        self.is_early = false;
+        self.begin(core, fx);
+    }
+
+    /// Starts a checkpoint by requesting the cuts from all cores.
+    fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
+        let cuts = vec![Cut::default(); usize::from(core.lane_count)];
+        self.wanted = false;
+        // After a restart from a checkpoint, the control state can be ahead of the logs, which then
+        // still receive earlier entries, possibly in newer formats. Once this member can serve
+        // clients, it has them all.
+        self.is_older = core.is_open() && core.control.version.downgrade == Downgrade::Written;
+        let (missing, reach) = (core.core_count, Revision::ZERO);
+        self.stage = Stage::Marking { missing, cuts, reach, again: false };
+        core.send_to_all(|| Message::Mark, fx);
+    }
+
+    /// Records the cuts reported by one core.
+    pub fn marked(
+        &mut self,
+        core: &mut Core,
+        marks: Vec<(LaneId, Cut)>,
+        reached: Revision,
+        fx: &mut Effects,
+    ) {
+        self.frozen.add(std::mem::take(&mut self.grown));
+        self.writing_since_ms = None;
+        let Stage::Marking { missing, cuts, reach, again } = &mut self.stage else {
+            unreachable!("cores report cuts only when asked")
+        };
+        for (lane, cut) in marks {
+            cuts[usize::from(lane.0)] = cut;
+        }
+        *reach = reached.max(*reach);
+        *missing -= 1;
+        if *missing == 0 && *again {
+            self.begin(core, fx);
+        } else if *missing == 0 {
+            let (cuts, reach) = (std::mem::take(cuts), *reach);
+            self.stage = Stage::AwaitingWatermark { cuts, reach };
+            core.waiting.push(reach, Then::Proceed);
+        }
+    }
+
+    /// Requests the cuts again after an epoch has ended. Revisions may now be void, so the old cuts
+    /// may be invalid and W may never reach the old `reach`.
+    pub fn mark_again(&mut self, core: &mut Core, fx: &mut Effects) {
+        match &mut self.stage {
+            Stage::Marking { again, .. } => *again = true,
+            Stage::AwaitingWatermark { .. } => self.begin(core, fx),
+            _ => {}
+        }
+    }
+
+    /// Sets R to W and freezes all shards, once W has reached `reach`. If another core has already
+    /// collected garbage up to a higher W, does nothing and retries in the next turn.
+    pub fn freeze(
+        &mut self,
+        core: &mut Core,
+        epochs: &Epochs,
+        watermark: Revision,
+        fx: &mut Effects,
+    ) {
+        let Some(pin) = core.order.pins().pin(watermark) else {
+            core.want_turn();
+            return;
+        };
+        // Keep the history that pinned reads still need. Later reads cannot need more.
+        let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
+        let Stage::AwaitingWatermark { mut cuts, .. } = std::mem::take(&mut self.stage) else {
+            unreachable!("the caller has checked the stage")
+        };
+        // The logs may have dropped entries below the previous checkpoint's cuts, so cuts must not
+        // move backward.
+        for (cut, before) in cuts.iter_mut().zip(&self.cuts) {
+            if before.index > cut.index {
+                *cut = *before;
+            }
+        }
+        let control = control_at(core, epochs, watermark, &cuts);
+        let build = CheckpointBuild {
+            at: watermark,
+            compacted,
+            cuts: cuts.into(),
+            control,
+            layers: Vec::new(),
+            base: self.base.clone(),
+        };
+        self.stage = Stage::Freezing { missing: core.core_count, build, _pin: pin };
+        core.send_to_all(|| Message::Freeze { at: watermark }, fx);
+    }
+
+    /// Records one core's frozen layers, and starts the build once all cores have reported.
+    pub fn frozen(&mut self, mut layers: Vec<Arc<Layer>>, fx: &mut Effects) {
+        let Stage::Freezing { missing, build, .. } = &mut self.stage else {
+            unreachable!("cores freeze only when asked")
+        };
+        build.layers.append(&mut layers);
+        *missing -= 1;
+        if *missing > 0 {
+            return;
+        }
+        let build = build.clone();
+        fx.build = Some(Box::new(build.clone()));
+        fx.build_percent = self.build_percent();
+        self.stage = Stage::Building { build, retry_at_ms: None };
+    }
+
+    /// Handles the build result: a durable checkpoint, or `None` on failure, in which case the
+    /// layers stay frozen for the retry.
+    pub fn built(&mut self, core: &mut Core, base: Option<Arc<Base>>, fx: &mut Effects) {
+        let Stage::Building { build, retry_at_ms } = &mut self.stage else {
+            unreachable!("one checkpoint is built at a time")
+        };
+        let Some(base) = base else {
+            *retry_at_ms = Some(core.now_ms() + RETRY_MS);
+            self.stop_ms = None;
+            return self.limit_writes(core, fx);
+        };
+        let cuts = Arc::clone(&build.cuts);
+        self.frozen = Growth::default();
+        self.compacted = build.compacted;
+        self.cuts = cuts.to_vec();
+        self.bad_reads = 0;
+        self.base = Some(Arc::clone(&base));
+        self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
+        self.limit_writes(core, fx);
+        let is_early = self.is_early;
+        let swap = || Message::Swap { base: Arc::clone(&base), cuts: Arc::clone(&cuts), is_early };
+        core.send_to_all(swap, fx);
+    }
+
+    /// Records that one core has switched to the new checkpoint. Once all have, responds to the
+    /// waiting clients and returns whether others are waiting for the next checkpoint.
+    pub fn swapped(
+        &mut self,
+        core: &mut Core,
+        mut replaced: Vec<Replaced>,
+        fx: &mut Effects,
+    ) -> Option<bool> {
+        let Stage::Swapping { missing, dropped } = &mut self.stage else {
+            unreachable!("cores swap only when asked")
+        };
+        dropped.append(&mut replaced);
+        *missing -= 1;
+        if *missing > 0 {
+            return None;
+        }
+        fx.dropped.append(dropped);
+        self.stage = Stage::Idle;
+        let done = std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next));
+        let revision = core.order.watermark();
+        for origin in done {
+            core.respond(origin, Ok(Answer { revision, reply: Reply::Done }), fx);
+        }
+        Some(!self.waiting.is_empty())
+    }
+
+    /// Records a core's usage since its last report or since it reported its cuts. `last` marks its
+    /// final report at shutdown.
+    pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
+        self.grown.add(growth);
+        if self.grown.log_bytes >= WRITING_LOG_BYTES {
+            self.writing_since_ms.get_or_insert(core.now_ms());
+        }
+        self.stopping += u16::from(last);
+        self.limit_writes(core, fx);
+        if last && self.stopping == core.core_count && core.leads() {
+            self.stop(core, fx);
+        }
+    }
+
+    /// The growth at which the next checkpoint is due.
+    fn due(&self) -> Growth {
+        let scaled_bytes = if self.logs_scale { self.base_bytes() / 2 } else { 0 };
+        Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), ..self.due }
+    }
+
+    /// Updates the write limit (see [`backpressure`](crate::engine::requests::backpressure)).
+    fn limit_writes(&mut self, core: &mut Core, fx: &mut Effects) {
+        let is_building = matches!(self.stage, Stage::Building { retry_at_ms: None, .. });
+        let limit = write_limit::bytes_per_s(self.due(), self.frozen, self.grown, core.core_count);
+        let limit = limit.filter(|_| is_building);
+        if limit != self.write_limit {
+            let (before, on) = (std::mem::replace(&mut self.write_limit, limit), limit.is_some());
+            if before.is_some() != on {
+                fx.notes.push(Note::Decision(Decision::Backpressure { on }));
+            }
+            core.send_to_all(|| Message::Backpressure(limit), fx);
+        }
+    }
+}
+
+/// Encodes, as redo records, the epochs that can void entries after `cuts`, the membership, and the
+/// control state at revision `at`. W must have reached `at`.
+fn control_at(core: &Core, epochs: &Epochs, at: Revision, cuts: &[Cut]) -> Vec<u8> {
+    let mut epochs = epochs.clone();
+    epochs.prune(cuts);
+    let (mut out, release) = (Vec::new(), core.release());
+    for EpochRecord { epoch, cut, barriers } in epochs.iter().cloned() {
+        redo::encode(&mut out, &Record::Epoch { epoch, cut, barriers }, release);
+    }
+    redo::encode(&mut out, &Record::Members((*core.members.configuration).clone()), release);
+    for control in core.control.controls(at) {
+        redo::encode(&mut out, &Record::Control { stamp: at, control }, release);
+    }
+    out
+}

@@ -1,0 +1,83 @@
+//! Tracks a core's log and memory usage since the last checkpoint started. Either can make the next
+//! one due: small values need far more memory than log space, while a lone small write fills a
+//! whole 4 KiB log block.
+
+use cored_store::types::CoreId;
+
+use super::Message;
+use crate::engine::{Core, Effects};
+
+/// A core reports immediately after this much growth, and otherwise once a second.
+const REPORT_BYTES: u64 = 1 << 20;
+
+/// Log and memory usage over some interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Growth {
+    /// Bytes written to the log, padding included.
+    pub log_bytes: u64,
+    /// Memory of the added versions, including those since removed, because recovery needs memory
+    /// for them too.
+    pub memory_bytes: u64,
+}
+
+impl Growth {
+    pub fn add(&mut self, later: Growth) {
+        self.log_bytes += later.log_bytes;
+        self.memory_bytes += later.memory_bytes;
+    }
+}
+
+/// Measures one core's growth and reports it to the coordinator.
+#[derive(Default)]
+pub struct GrowthMeter {
+    /// Usage since startup.
+    total: Growth,
+    /// The part of `total` that was already reported or belongs to an earlier checkpoint.
+    reported: Growth,
+}
+
+impl GrowthMeter {
+    /// `found_bytes` is the size of the logs found after the checkpoint at startup.
+    pub fn new(found_bytes: u64) -> GrowthMeter {
+        let total = Growth { log_bytes: found_bytes, memory_bytes: 0 };
+        GrowthMeter { total, reported: Growth::default() }
+    }
+
+    pub fn logged(&mut self, bytes: u64) {
+        self.total.log_bytes += bytes;
+    }
+
+    /// Reports the growth since the last report. `last` is set at shutdown.
+    pub fn report(&mut self, core: &mut Core, last: bool, fx: &mut Effects) {
+        let growth = self.take(core);
+        core.send(CoreId(0), Message::Grown { growth, last }, fx);
+    }
+
+    pub fn report_if_large(&mut self, core: &mut Core, fx: &mut Effects) {
+        let (now, before) = (self.now(core), self.reported);
+        let is_large = now.log_bytes >= before.log_bytes + REPORT_BYTES
+            || now.memory_bytes >= before.memory_bytes + REPORT_BYTES;
+        if is_large && !core.is_stopping() {
+            self.report(core, false, fx);
+        }
+    }
+
+    /// Discards unreported growth, which the new checkpoint will cover.
+    pub fn begin_checkpoint(&mut self, core: &Core) {
+        self.take(core);
+    }
+
+    fn take(&mut self, core: &Core) -> Growth {
+        let now = self.now(core);
+        let before = std::mem::replace(&mut self.reported, now);
+        Growth {
+            log_bytes: now.log_bytes - before.log_bytes,
+            memory_bytes: now.memory_bytes - before.memory_bytes,
+        }
+    }
+
+    fn now(&self, core: &Core) -> Growth {
+        let grown = core.lanes.iter().map(|state| state.shard.store().grown_bytes());
+        Growth { memory_bytes: grown.sum(), ..self.total }
+    }
+}

@@ -1,0 +1,115 @@
+//! The per-core steps of a checkpoint.
+
+use std::sync::Arc;
+
+use cored_store::mvcc::base::Base;
+use cored_store::types::{CoreId, LaneId, Revision};
+
+use super::Message;
+use crate::engine::epoch::follower::Follower;
+use crate::engine::{Core, Effects, EpochRole, NeedsCheckpoint, PeerMessage};
+use crate::lane::Cut;
+
+/// Reports the cuts of this core's lanes. `effective` is the index in lane 0 up to which all
+/// control records have taken effect. Between epochs, defers the report and returns false.
+pub fn mark(
+    core: &mut Core,
+    follower: &mut Follower,
+    effective: u64,
+    from: CoreId,
+    fx: &mut Effects,
+) -> bool {
+    let mut cuts = Vec::new();
+    let (watermark, role) = (core.order.watermark(), core.role());
+    for state in &mut core.lanes {
+        let lane = state.lane();
+        let cut = match role {
+            EpochRole::Leaving(_) => {
+                follower.mark_later(from);
+                return false;
+            }
+            EpochRole::Following => follower.merge().passed(lane),
+            EpochRole::Leading(_) => {
+                // A cut never waits for in-flight entries: committing them may require a member
+                // that is itself waiting for this checkpoint.
+                let covered = state.covered(watermark, effective);
+                state.group.cut_at(covered)
+            }
+        };
+        cuts.push((lane, cut));
+        state.group.repeat_hard_state();
+    }
+    let reach = if core.leads() { watermark } else { follower.reached() };
+    core.send(from, Message::Marked { cuts, reach }, fx);
+    true
+}
+
+/// Freezes the versions up to `at` in all shards of this core.
+pub fn freeze(core: &mut Core, from: CoreId, at: Revision, fx: &mut Effects) {
+    let mut layers = Vec::new();
+    for state in &mut core.lanes {
+        state.shard.freeze(at);
+        layers.extend(state.shard.store().frozen().cloned());
+    }
+    core.send(from, Message::Frozen { layers }, fx);
+}
+
+/// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. Each lane
+/// retains at most `copied_bytes_max` in memory for a member that is copying an older checkpoint or
+/// lags behind early checkpoints.
+pub fn swap(
+    core: &mut Core,
+    from: CoreId,
+    (base, cuts): (&Arc<Base>, Arc<[Cut]>),
+    is_early: bool,
+    copied_bytes_max: u64,
+    fx: &mut Effects,
+) {
+    let mut dropped = Vec::new();
+    let is_copied = core.order.is_copied(core.now_ms());
+    for state in &mut core.lanes {
+        dropped.push(state.shard.swap(Arc::clone(base)));
+        let index = cuts[usize::from(state.lane().0)].index;
+        let older = std::mem::replace(&mut state.checkpoint_index, index);
+        // Another member may be copying a checkpoint older than the last one. Early checkpoints are
+        // so frequent that, without this, a short pause would force a member to copy one.
+        if !(is_copied || is_early) || state.group.bytes() as u64 > copied_bytes_max {
+            state.older_checkpoint_index = older;
+        }
+    }
+    fx.recycle = Some(cuts);
+    core.send(from, Message::Swapped { dropped }, fx);
+}
+
+/// Evicts applied entries from memory once all members have them, or once they are in the
+/// second-latest checkpoint (or an older one that is being copied) (R14). `effective` is as in
+/// [`mark`].
+pub fn forget_entries(core: &mut Core, follower: &Follower, effective: u64) {
+    let leads = core.leads();
+    let watermark = core.order.watermark();
+    for state in &mut core.lanes {
+        let upto = match leads {
+            true => state.covered(watermark, effective),
+            false => follower.merge().passed(state.lane()).index,
+        };
+        // A member that is copying a checkpoint needs the entries after it, even if a newer one
+        // completes meanwhile.
+        let kept_for_others = state.replicated_index.max(state.older_checkpoint_index);
+        let upto = if core.members.is_alone { upto } else { upto.min(kept_for_others) };
+        state.group.forget(upto);
+        core.order.set_forgotten(state.lane(), state.group.forgotten());
+    }
+}
+
+/// Handles a notice that `member` has the lane's entries up to `kept` only in its checkpoint and
+/// believes that this member is missing them.
+pub fn check_need(core: &mut Core, member: u64, lane: LaneId, kept: u64, fx: &mut Effects) {
+    let group = &core.lane(lane).group;
+    if group.commit_index() < kept {
+        let behind = NeedsCheckpoint { member, lane, kept };
+        core.send(CoreId(0), Message::NeedsCheckpoint(behind), fx);
+    } else if let Some(message) = group.acknowledgement() {
+        // This member has already copied a checkpoint with these entries; tell the leader.
+        fx.peers.push((message.to, PeerMessage::Raft(lane, message)));
+    }
+}

@@ -1,0 +1,124 @@
+//! The leader's state machine for upgrading and downgrading the [`ClusterVersion`].
+//!
+//! ```text
+//! 0.3            all members are up and support 0.4     ─▶ 0.4
+//! 0.4            an operator downgrades to 0.3          ─▶ 0.3 begun
+//! 0.3 begun      in effect on all cores of the leader   ─▶ 0.3 written
+//! 0.3 written    all members run release 0.3            ─▶ 0.3
+//! ```
+//!
+//! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
+//! the newer formats.
+
+use cored_store::format_version::{ClusterVersion, Downgrade, Release};
+use cored_store::redo::Control;
+
+use super::records::{ControlRecords, OnEffect};
+use crate::engine::{Core, Origin};
+
+#[derive(Default)]
+pub struct VersionChanges {
+    /// The last logged version, until it is in effect on all cores.
+    logged: Option<ClusterVersion>,
+}
+
+impl VersionChanges {
+    /// Logs the next version once its precondition holds.
+    pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords) {
+        let now = core.control.version;
+        let release = |member: u64| {
+            let last = core.releases.get(&member).copied();
+            let is_reachable = member == core.members.id || core.lanes[0].has_answered(member);
+            // An absent member may come back with the older release, which could not rejoin after
+            // an upgrade.
+            match now.downgrade {
+                Downgrade::No if !is_reachable => last.map(|last| last.min(now.release)),
+                _ => last,
+            }
+        };
+        let members = core.members.configuration.members.iter();
+        // A member that has never connected may run any release.
+        let releases: Option<Vec<Release>> = members.map(|member| release(member.id)).collect();
+        if self.logged.is_none()
+            && let Some(next) = releases.and_then(|all| next(now, &all))
+        {
+            self.log(core, records, next, None);
+        }
+    }
+
+    /// Starts a downgrade to release `to`, or cancels it if `to` is `None`.
+    pub fn change(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        origin: Origin,
+        to: Option<Release>,
+    ) {
+        let now = self.logged.unwrap_or(core.control.version);
+        let next = match to {
+            Some(to) => {
+                ClusterVersion { release: to.min(now.release), downgrade: Downgrade::Begun }
+            }
+            None => ClusterVersion { downgrade: Downgrade::No, ..now },
+        };
+        self.log(core, records, next, Some(origin));
+    }
+
+    fn log(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        version: ClusterVersion,
+        origin: Option<Origin>,
+    ) {
+        self.logged = Some(version);
+        records.log(core, Control::Version(version), OnEffect::Version(version, origin));
+    }
+
+    /// Called when `version` is in effect on all cores.
+    pub fn done(&mut self, version: ClusterVersion) {
+        self.logged.take_if(|newest| *newest == version);
+    }
+}
+
+/// The next cluster version, given the members' releases, or `None` if it does not change.
+fn next(now: ClusterVersion, releases: &[Release]) -> Option<ClusterVersion> {
+    let (lowest, highest) = (*releases.iter().min()?, *releases.iter().max()?);
+    match now.downgrade {
+        Downgrade::No if lowest > now.release => {
+            Some(ClusterVersion { release: lowest, ..ClusterVersion::default() })
+        }
+        Downgrade::Begun => Some(ClusterVersion { downgrade: Downgrade::Written, ..now }),
+        Downgrade::Written if highest <= now.release => {
+            Some(ClusterVersion { downgrade: Downgrade::No, ..now })
+        }
+        Downgrade::No | Downgrade::Written => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_follows_the_members_and_operators() {
+        let old = Release::default();
+        let new = Release::from_number(old.number() + 1);
+        let version = |release, downgrade| ClusterVersion { release, downgrade };
+        let steps = |mut now: ClusterVersion, releases: &[Release]| {
+            let step = || next(now, releases).inspect(|next| now = *next);
+            std::iter::from_fn(step).collect::<Vec<_>>()
+        };
+        // An upgrade.
+        let began = version(old, Downgrade::No);
+        assert_eq!(steps(began, &[old, old, old]), []);
+        assert_eq!(steps(began, &[new, old, new]), []);
+        assert_eq!(steps(began, &[new, new, new]), [version(new, Downgrade::No)]);
+        // A downgrade: the version stays, although all members support a newer one.
+        let began = version(old, Downgrade::Begun);
+        let written = version(old, Downgrade::Written);
+        assert_eq!(steps(began, &[new, new, new]), [written]);
+        assert_eq!(steps(written, &[new, old, old]), []);
+        assert_eq!(steps(written, &[old, old, old]), [version(old, Downgrade::No)]);
+    }
+}

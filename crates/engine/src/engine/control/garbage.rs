@@ -1,0 +1,60 @@
+//! Incremental removal of old versions after a compaction. The shards decide which versions are
+//! garbage.
+
+use cored_store::types::CoreId;
+
+use super::Message;
+use crate::engine::{Core, Effects};
+
+/// Approximate number of versions checked per shard and turn; see
+/// [`Shard::collect`](crate::shard::Shard::collect).
+const COLLECT_BUDGET: usize = 512;
+
+/// Garbage collection progress for this core's shards.
+pub struct GarbageCollection {
+    /// Whether there may be garbage.
+    pub is_due: bool,
+    /// Whether some garbage was kept because pinned reads still need it.
+    is_read: bool,
+    /// The number of versions removed so far.
+    pub collected: u64,
+}
+
+impl GarbageCollection {
+    pub fn new(is_due: bool) -> GarbageCollection {
+        GarbageCollection { is_due, is_read: false, collected: 0 }
+    }
+
+    /// Schedules another pass if pinned reads held garbage back.
+    pub fn tick(&mut self) {
+        self.is_due |= std::mem::take(&mut self.is_read);
+    }
+
+    /// Removes some garbage from each shard, and notifies the coordinator when none is left.
+    /// Versions that pinned reads still need stay until a later tick, and do not delay the
+    /// notification.
+    pub fn collect(&mut self, core: &mut Core, fx: &mut Effects) {
+        if !self.is_due {
+            return;
+        }
+        let wanted = core.control.compacted.min(core.order.watermark());
+        let upto = core.order.pins().limit_collection(wanted);
+        self.is_read = upto < wanted;
+        self.is_due = false;
+        for state in &mut core.lanes {
+            if state.is_sending() {
+                // A key's oldest versions may already have moved to another shard. Removing its
+                // tombstone here would make them visible again there.
+                self.is_due = true;
+                continue;
+            }
+            let before = state.shard.store().versions();
+            self.is_due |= state.shard.collect(upto, COLLECT_BUDGET);
+            self.collected += (before - state.shard.store().versions()) as u64;
+        }
+        if !self.is_due {
+            core.send(CoreId(0), Message::Collected { upto: wanted }, fx);
+        }
+        core.want_turn_if(self.is_due);
+    }
+}

@@ -1,0 +1,137 @@
+//! Grants and renews leases, and reports and logs their remaining TTL, on the coordinator.
+//! Revocation is in [`lease_end`](super::lease_end).
+
+use std::collections::BTreeSet;
+
+use cored_store::lease::{Clock, Logged};
+use cored_store::redo::Control;
+use cored_store::types::LeaseId;
+
+use super::lease_end::LeaseEnds;
+use super::records::{ControlRecords, OnEffect};
+use crate::engine::reads::all_shards::ShardsOperation;
+use crate::engine::{Core, Origin};
+use crate::request::{Error, Reply};
+
+/// Maximum number of leases in one remaining-TTL record.
+const REMAINING_MAX: usize = 1000;
+
+/// The leader's lease state.
+pub struct Leases {
+    /// Leases whose grant is logged but not yet in effect.
+    granting: BTreeSet<LeaseId>,
+    pub ends: LeaseEnds,
+}
+
+impl Leases {
+    pub fn new(are_keys_known: bool) -> Leases {
+        Leases { granting: BTreeSet::new(), ends: LeaseEnds::new(are_keys_known) }
+    }
+
+    /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.
+    pub fn begin(&mut self, core: &Core) {
+        self.ends.clock = Clock::default();
+        for (lease, Logged { ttl_s, left_s }) in core.control.leases.iter() {
+            self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms());
+        }
+    }
+
+    /// Drops pending changes and waiting clients when the epoch ends.
+    pub fn leave(&mut self) {
+        self.granting.clear();
+        self.ends.clock = Clock::default();
+        self.ends.leave();
+    }
+
+    pub fn grant(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        origin: Origin,
+        lease: LeaseId,
+        ttl_s: i64,
+    ) {
+        if core.control.leases.contains(lease) || !self.granting.insert(lease) {
+            return core.answer_state(origin, Err(Error::LeaseExists));
+        }
+        let then = OnEffect::Granted(lease, ttl_s, origin);
+        records.log(core, Control::Grant { lease, ttl_s }, then);
+    }
+
+    /// Called when a grant has taken effect.
+    pub fn granted(&mut self, lease: LeaseId) {
+        self.granting.remove(&lease);
+    }
+
+    /// Renews leases. If a lease's logged TTL is below its full TTL, the renewal is logged before
+    /// the reply; otherwise a restart would fall back to the shorter one.
+    pub fn keep_alive(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        origin: Origin,
+        leases: &[LeaseId],
+    ) {
+        let mut to_log = Vec::new();
+        let renew = |&lease: &LeaseId| {
+            if self.ends.is_ending(lease) {
+                return 0;
+            }
+            let Some(renewed) = self.ends.clock.renew(lease, core.now_ms()) else { return 0 };
+            if renewed.must_log {
+                to_log.push((lease, 0));
+            }
+            renewed.ttl_s
+        };
+        let ttls_s = leases.iter().map(renew).collect();
+        if to_log.is_empty() {
+            core.answer_state(origin, Ok(Reply::Ttls(ttls_s)));
+        } else {
+            // By the time the renewal takes effect, the lease may have been revoked at a later
+            // revision.
+            let revision = core.order.watermark();
+            let then = OnEffect::Renewed(ttls_s, revision, origin);
+            records.log(core, Control::Remaining(to_log), then);
+        }
+    }
+
+    /// Responds with a lease's remaining TTL. If the client also wants the keys, returns the
+    /// operation that reads them instead.
+    pub fn time_to_live(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        lease: LeaseId,
+        keys: bool,
+    ) -> Option<ShardsOperation> {
+        let is_known = core.control.leases.contains(lease);
+        let time = self.ends.clock.time_to_live(lease, core.now_ms()).filter(|_| is_known);
+        let Some((granted_s, ttl_s)) = time else {
+            let gone = Reply::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() };
+            core.answer_state(origin, Ok(gone));
+            return None;
+        };
+        if keys && self.ends.are_keys_known {
+            return Some(ShardsOperation::KeysOf { lease, granted_s, ttl_s, origin });
+        }
+        let reply = Reply::TimeToLive { ttl_s, granted_s, keys: Vec::new() };
+        core.answer_state(origin, if keys { Err(Error::Corrupt) } else { Ok(reply) });
+        None
+    }
+
+    /// Logs the remaining TTL of leases for which it has fallen well below the logged value.
+    pub fn log_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
+        let remaining = self.ends.clock.take_times_to_log(core.now_ms(), REMAINING_MAX);
+        if !remaining.is_empty() {
+            records.log(core, Control::Remaining(remaining), OnEffect::Nothing);
+        }
+    }
+
+    /// Logs the remaining TTL of all leases, so that they resume from it after a restart.
+    pub fn log_all_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
+        let remaining = self.ends.clock.all_remaining(core.now_ms());
+        if !remaining.is_empty() && !core.control.alarms.keep_leases() {
+            records.log(core, Control::Remaining(remaining), OnEffect::Nothing);
+        }
+    }
+}

@@ -1,0 +1,484 @@
+//! The coordinator: ties together the protocol state that exists only on lane 0's core.
+//!
+//! A range move is mutually exclusive with operations over all shards and with checkpoints that
+//! have frozen the shards. Whichever has to wait starts when the other finishes.
+
+use std::sync::Arc;
+
+use cored_store::mvcc::Replaced;
+use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
+
+use crate::engine::checkpoint::director::Checkpointing;
+use crate::engine::confirmation::rounds::ConfirmationRounds;
+use crate::engine::control::cluster_version::VersionChanges;
+use crate::engine::control::compaction::Compaction;
+use crate::engine::control::damage::Damage;
+use crate::engine::control::full_disks::{FullDisks, OwnDisk};
+use crate::engine::control::import::Imports;
+use crate::engine::control::lease_end::Revoker;
+use crate::engine::control::leases::Leases;
+use crate::engine::control::proposed::{ProposedState, publish_member};
+use crate::engine::control::records::{ControlRecords, OnEffect};
+use crate::engine::core::Core;
+use crate::engine::epoch::change::{EpochEnd, EpochStart};
+use crate::engine::epoch::frontier::FrontierSender;
+use crate::engine::epoch::replacement::LeaderReplacement;
+use crate::engine::members::changes::MemberChanges;
+use crate::engine::message::Origin;
+use crate::engine::moves::director::{Balance, RangeMoves};
+use crate::engine::operations::ClaimResult;
+use crate::engine::reads::all_shards::{OperationProgress, ShardsOperation, ShardsOperations};
+use crate::engine::reads::queries::{LeasedSearch, ShardsReply};
+use crate::engine::reports::leader::LeaderNotes;
+use crate::engine::transfer::director::LeaderTransfer;
+use crate::engine::transfer::silent_cores::SilentCores;
+use crate::engine::turn::Effects;
+use crate::engine::waiting::Then;
+use crate::order::Epochs;
+use crate::request::{Answer, Error, Reply, Request};
+use crate::route::ClaimId;
+
+/// State that exists only on the leader. It is dropped as a whole when the epoch ends.
+#[derive(Default)]
+pub(super) struct Leadership {
+    pub(super) records: ControlRecords,
+    pub(super) proposed: ProposedState,
+    pub(super) members: MemberChanges,
+    pub(super) frontier: FrontierSender,
+    pub(super) rounds: ConfirmationRounds,
+    pub(super) transfer: LeaderTransfer,
+    pub(super) disks: FullDisks,
+    pub(super) version: VersionChanges,
+}
+
+/// Unlike `leading`, the other fields keep some state across epochs.
+pub(super) struct Coordinator {
+    /// The member ID that clients see.
+    pub(super) member_id: u64,
+    pub(super) leading: Leadership,
+    pub(super) compaction: Compaction,
+    pub(super) leases: Leases,
+    pub(super) operations: ShardsOperations,
+    pub(super) imports: Imports,
+    pub(super) moves: RangeMoves,
+    pub(super) checkpoint: Checkpointing,
+    pub(super) damage: Damage,
+    pub(super) disk: OwnDisk,
+    pub(super) silent_cores: SilentCores,
+    pub(super) epoch_start: EpochStart,
+    pub(super) epoch_end: EpochEnd,
+    pub(super) replacement: LeaderReplacement,
+    pub(super) leader_notes: LeaderNotes,
+    /// The large revision that operations or a checkpoint are waiting for.
+    awaited_large: Option<Revision>,
+}
+
+impl Coordinator {
+    pub(super) fn new(
+        core: &Core,
+        member_id: u64,
+        compaction: Compaction,
+        leases: Leases,
+        checkpoint: Checkpointing,
+    ) -> Coordinator {
+        Coordinator {
+            member_id,
+            leading: Leadership::default(),
+            compaction,
+            leases,
+            operations: ShardsOperations::default(),
+            imports: Imports::default(),
+            moves: RangeMoves::new(core.core_count, core.lane_count),
+            checkpoint,
+            damage: Damage::default(),
+            disk: OwnDisk::default(),
+            silent_cores: SilentCores::new(core.core_count),
+            epoch_start: EpochStart::default(),
+            epoch_end: EpochEnd::default(),
+            replacement: LeaderReplacement::new(core),
+            leader_notes: LeaderNotes::default(),
+            awaited_large: None,
+        }
+    }
+
+    /// Called on becoming leader.
+    pub(super) fn begin(&mut self, core: &Core) {
+        self.leading.proposed.begin(core);
+        self.leading.transfer.begin(core);
+        self.leading.disks.begin(core.now_ms());
+        self.compaction.begin(core.control.compacted);
+        self.leases.begin(core);
+    }
+
+    /// Drops waiting clients and pending changes when the epoch ends.
+    pub(super) fn leave(&mut self, core: &Core) {
+        let committed = core.lanes[0].proposals.committed();
+        self.epoch_end.effective = self.leading.records.effective_index().min(committed);
+        self.leading = Leadership::default();
+        self.compaction.leave();
+        self.leases.leave();
+        self.imports = Imports::default();
+        self.operations.leave();
+        self.moves.leave();
+        self.awaited_large = None;
+    }
+
+    /// Whether no work remains at shutdown.
+    pub(super) fn is_quiet(&self, core: &Core) -> bool {
+        self.leading.records.is_empty()
+            && self.leases.ends.is_idle()
+            && self.leading.transfer.is_idle()
+            && self.checkpoint.is_quiet(core.core_count)
+    }
+
+    /// Executes a request that only the coordinator can handle.
+    pub(super) fn command(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        request: Request,
+        fx: &mut Effects,
+    ) {
+        if let Some(error) = core.control.alarms.refuse(&request) {
+            return core.answer_state(origin, Err(error));
+        }
+        let records = &mut self.leading.records;
+        let operation = match request {
+            Request::Compact { revision, physical } => {
+                let at = Revision(revision);
+                return self.compaction.compact(core, records, origin, at, physical);
+            }
+            Request::LeaseGrant { id, ttl_s } => {
+                return self.leases.grant(core, records, origin, id, ttl_s);
+            }
+            Request::LeaseRevoke { id, forbidden } => {
+                let by = Revoker { origin, forbidden, has_begun: false };
+                return self.leases.ends.revoke(core, by, id);
+            }
+            Request::LeaseKeepAlive { ids } => {
+                return self.leases.keep_alive(core, records, origin, &ids);
+            }
+            Request::LeaseLeases => {
+                let leases: Vec<_> = self.leases.ends.clock.by_end().collect();
+                debug_assert_eq!(leases.len(), core.control.leases.len());
+                return core.answer_state(origin, Ok(Reply::Leases(leases)));
+            }
+            Request::Members(change) => {
+                return self.leading.members.change(core, origin, change, fx);
+            }
+            Request::Alarm(request) => {
+                return self.leading.proposed.alarm(core, records, origin, request);
+            }
+            Request::Publish(member) => return publish_member(core, records, origin, member),
+            Request::Downgrade { to } => {
+                return self.leading.version.change(core, records, origin, to);
+            }
+            Request::Auth { by, command } => {
+                return self.leading.proposed.change_auth(
+                    core,
+                    records,
+                    origin,
+                    by.as_ref(),
+                    &command,
+                );
+            }
+            Request::Checkpoint => return self.checkpoint.ask(core, origin, fx),
+            Request::LeaseTimeToLive { id, keys } => {
+                self.leases.time_to_live(core, origin, id, keys)
+            }
+            Request::CheckLeaseKeys { leases, forbidden } => {
+                let search = Arc::new(LeasedSearch { leases, forbidden });
+                Some(ShardsOperation::Search { search, origin })
+            }
+            Request::HashKv { revision } => ShardsOperations::hash(core, origin, revision),
+            Request::Import(import) => Some(ShardsOperation::Import { import, origin }),
+            Request::Hash => ShardsOperations::hash(core, origin, 0),
+            other => unreachable!("{other:?} is not a coordinator request"),
+        };
+        if let Some(operation) = operation {
+            self.begin_operation(core, operation, fx);
+        }
+    }
+
+    /// Handles a core's acknowledgement of a control record.
+    pub(super) fn control_done(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
+        if !core.leads() {
+            // The record belongs to the epoch that just ended, so no client is waiting for it.
+            return;
+        }
+        let Some(then) = self.leading.records.done(core, number) else { return };
+        let revision = core.order.watermark();
+        let done = |reply| Ok(Answer { revision, reply });
+        match then {
+            OnEffect::Nothing => {}
+            OnEffect::Compacted(at, true, origin) => {
+                self.compaction.answer_when_collected(core, at, origin, fx);
+            }
+            OnEffect::AutoCompacted(at, began_ms) => {
+                self.compaction.auto_compacted(core, at, began_ms, fx);
+            }
+            OnEffect::Compacted(_, false, origin)
+            | OnEffect::Published(origin)
+            | OnEffect::FollowingEnded(origin) => {
+                core.respond(origin, done(Reply::Done), fx);
+            }
+            OnEffect::Granted(lease, ttl_s, origin) => {
+                self.leases.granted(lease);
+                core.respond(origin, done(Reply::Ttl(ttl_s)), fx);
+            }
+            OnEffect::Auth(outcome, origin) => {
+                let answer = outcome.map_err(Error::from).and_then(|()| done(Reply::Done));
+                core.respond(origin, answer, fx);
+            }
+            OnEffect::Alarm(told, origin) => {
+                let reply = Reply::Alarms(told.into_iter().collect());
+                // Wait for previously accepted writes, so that whoever raised `CORRUPT` reads the
+                // final state.
+                core.respond_at(core.order.counter(), origin, done(reply));
+            }
+            OnEffect::Renewed(ttls_s, revision, origin) => {
+                core.respond(origin, Ok(Answer { revision, reply: Reply::Ttls(ttls_s) }), fx);
+            }
+            OnEffect::Version(version, origin) => {
+                self.leading.version.done(version);
+                origin.into_iter().for_each(|it| core.respond(it, done(Reply::Done), fx));
+            }
+            OnEffect::LeasesEnded => {
+                let progress = self.leases.ends.keyless_ended(core, &mut self.leading.records, fx);
+                self.check_ended(core, progress, fx);
+            }
+        }
+    }
+
+    /// Starts an operation, or queues it behind a range move or a large revision.
+    fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
+        // A planned move must wait for a running digest, which can be slow. Other operations should
+        // not queue behind that.
+        let can_move = self.moves.has_move()
+            && !self.checkpoint.excludes_moves()
+            && !self.operations.has_digest();
+        let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
+        let is_costly = reads_above_watermark && self.await_large_revision(core);
+        if self.moves.is_moving() || can_move || is_costly {
+            return self.operations.waiting.push_back(operation);
+        }
+        self.operations.running += 1;
+        let progress = match operation {
+            ShardsOperation::EndLeases => return self.leases.ends.begin(core, fx),
+            ShardsOperation::Import { import, origin } => self.import(core, *import, origin, fx),
+            operation => self.operations.begin_read(core, operation, fx),
+        };
+        self.check_ended(core, progress, fx);
+    }
+
+    /// Starts the operations that were waiting for a move that has finished or cannot start yet.
+    fn begin_waiting_operations(&mut self, core: &mut Core, fx: &mut Effects) {
+        for operation in std::mem::take(&mut self.operations.waiting) {
+            self.begin_operation(core, operation, fx);
+        }
+    }
+
+    /// If an operation has finished, starts the range move that was waiting for it.
+    fn check_ended(&mut self, core: &mut Core, progress: OperationProgress, fx: &mut Effects) {
+        if progress == OperationProgress::Ended {
+            self.operations.running -= 1;
+            self.begin_waiting_move(core, fx);
+        }
+    }
+
+    /// Starts the planned move, unless an operation over all shards is running or a checkpoint has
+    /// frozen the shards.
+    fn begin_waiting_move(&mut self, core: &mut Core, fx: &mut Effects) {
+        if self.operations.running == 0 && !self.checkpoint.excludes_moves() {
+            self.moves.begin(core, fx);
+        }
+    }
+
+    /// Starts revoking expired and client-revoked leases, unless that is already under way.
+    pub(super) fn end_leases(&mut self, core: &mut Core, fx: &mut Effects) {
+        if self.leases.ends.take_expired(core) {
+            self.begin_operation(core, ShardsOperation::EndLeases, fx);
+        }
+    }
+
+    /// Returns whether a large revision is partly applied, and if so requests a turn for when W
+    /// reaches it. Work that is O(versions above W) should wait until then (R16).
+    fn await_large_revision(&mut self, core: &mut Core) -> bool {
+        let Some(at) = core.order.applying(core.now_ms()) else { return false };
+        if self.awaited_large.replace(at) != Some(at) {
+            core.waiting.push(at, Then::Turn);
+        }
+        true
+    }
+
+    /// Continues an import with a large revision, and resumes operations that were waiting for one.
+    pub(super) fn continue_large_revisions(&mut self, core: &mut Core, fx: &mut Effects) {
+        let progress = self.imports.proceed(core, fx);
+        self.check_ended(core, progress, fx);
+        let is_over = |at: &mut Revision| core.order.applying(core.now_ms()) != Some(*at);
+        if self.awaited_large.take_if(is_over).is_some() {
+            self.begin_waiting_operations(core, fx);
+        }
+    }
+
+    /// Whether `op` belongs to the coordinator rather than to a transaction.
+    pub(super) fn directs(&self, op: ClaimId) -> bool {
+        self.moves.is_operation(op)
+            || self.leases.ends.is_operation(op)
+            || self.imports.is_operation(op)
+    }
+
+    /// Handles a claim granted to one of the coordinator's operations.
+    pub(super) fn claimed(
+        &mut self,
+        core: &mut Core,
+        op: ClaimId,
+        result: ClaimResult,
+        fx: &mut Effects,
+    ) {
+        if self.moves.is_operation(op) {
+            return self.moves.claimed(core, &result, fx);
+        }
+        let progress = self.leases.ends.claimed(core, &mut self.leading.records, result, fx);
+        self.check_ended(core, progress, fx);
+    }
+
+    /// Called when a shard has applied lease revocations or imported revisions.
+    pub(super) fn installed(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+        let progress = match self.imports.is_operation(op) {
+            true => self.imports.installed(core),
+            false => self.leases.ends.installed(core, fx),
+        };
+        self.check_ended(core, progress, fx);
+    }
+
+    /// Handles a core's reply to a query.
+    pub(super) fn query_answered(
+        &mut self,
+        core: &mut Core,
+        from: CoreId,
+        op: u64,
+        found: ShardsReply,
+        fx: &mut Effects,
+    ) {
+        let progress = self.operations.receive(core, from, op, found, fx);
+        self.check_ended(core, progress, fx);
+    }
+
+    /// Moves a range to another lane, unless a move is already planned or running.
+    pub(super) fn move_range(
+        &mut self,
+        core: &mut Core,
+        range: KeyRange,
+        to: LaneId,
+        fx: &mut Effects,
+    ) {
+        if !self.moves.has_move() && core.leads() && self.moves.plan(core, range, to) {
+            self.begin_waiting_move(core, fx);
+        }
+    }
+
+    /// Finishes a range move and starts the operations that were waiting for it.
+    pub(super) fn move_ended(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+        self.moves.arrived(core, op, fx);
+        // A checkpoint may have been waiting too.
+        core.want_turn();
+        self.begin_waiting_operations(core, fx);
+    }
+
+    /// The revision that W must reach before the freeze. `None` if no checkpoint is at that stage
+    /// or a range is moving.
+    pub(super) fn checkpoint_awaits(&self) -> Option<Revision> {
+        self.checkpoint.awaits().filter(|_| !self.moves.is_moving())
+    }
+
+    /// Freezes all shards for a checkpoint, if W has reached the required revision.
+    pub(super) fn freeze_for_checkpoint(
+        &mut self,
+        core: &mut Core,
+        epochs: &Epochs,
+        watermark: Revision,
+        fx: &mut Effects,
+    ) {
+        if self.checkpoint_awaits().is_none_or(|reach| reach > watermark)
+            || self.await_large_revision(core)
+        {
+            return;
+        }
+        self.checkpoint.freeze(core, epochs, watermark, fx);
+        // No move can start before the swap, which may take long if the build fails, so stop
+        // holding operations back for it.
+        self.begin_waiting_operations(core, fx);
+    }
+
+    /// Called when a core has switched to the new checkpoint.
+    pub(super) fn swapped(&mut self, core: &mut Core, dropped: Vec<Replaced>, fx: &mut Effects) {
+        let Some(has_waiting_clients) = self.checkpoint.swapped(core, dropped, fx) else { return };
+        // A waiting move takes priority over the next checkpoint.
+        self.begin_waiting_move(core, fx);
+        if has_waiting_clients {
+            self.checkpoint.begin_for_clients(core, fx);
+        }
+    }
+
+    /// Runs the coordinator's periodic work. `lags` is set if this member is far behind the leader.
+    pub(super) fn tick(&mut self, core: &mut Core, lags: bool, fx: &mut Effects) {
+        if core.is_stopping() {
+            return self.checkpoint.stop_tick(core);
+        }
+        self.silent_cores.tick(core, fx);
+        // Let other members win an election first.
+        let should_follow = lags || self.disk.is_full || self.silent_cores.are_any();
+        core.lanes[0].group.stand_late(should_follow);
+        self.check_damage(core, fx);
+        self.check_disks(core, fx);
+        if !core.leads() {
+            self.compaction.watch(core);
+            return self.checkpoint.tick(core, fx);
+        }
+        if !core.control.alarms.keep_leases() {
+            self.leases.log_remaining(core, &mut self.leading.records);
+        }
+        self.leading.version.tick(core, &mut self.leading.records);
+        self.compaction.tick(core, &mut self.leading.records, fx);
+        if !self.checkpoint.excludes_moves() {
+            match self.moves.balance(core, self.checkpoint.lacks_much()) {
+                Balance::Nothing => {}
+                Balance::Move => self.begin_waiting_move(core, fx),
+                Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
+            }
+        }
+        self.checkpoint.tick(core, fx);
+        if core.order.applying(core.now_ms()).is_some() {
+            self.moves.restart_timer(core.now_ms());
+        }
+        self.end_deadlock(core, fx);
+    }
+
+    /// Breaks this deadlock: a checkpoint waits for a move, the move for a quorum, and the quorum
+    /// for a member that needs the checkpoint. The range map may already be in the log, so only
+    /// ending the epoch can cancel the move.
+    fn end_deadlock(&self, core: &mut Core, fx: &mut Effects) {
+        let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
+        if self.checkpoint.awaits().is_some()
+            && self.moves.waits_for_quorum(core.now_ms())
+            && core.members.others().any(is_behind)
+        {
+            core.give_up_lead(
+                None,
+                "the other members cannot proceed without a new checkpoint",
+                fx,
+            );
+        }
+    }
+
+    /// Starts shutdown.
+    pub(super) fn stop(&mut self, core: &mut Core) {
+        if core.leads() {
+            self.leases.log_all_remaining(core, &mut self.leading.records);
+            // A leadership transfer was already requested, but this member may have been elected
+            // since.
+            core.order.leader().hand_to(None);
+        }
+    }
+}

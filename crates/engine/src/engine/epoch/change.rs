@@ -1,0 +1,203 @@
+//! The coordinator's side of starting and ending an epoch.
+
+use std::sync::Arc;
+
+use cored_store::redo::Record;
+use cored_store::types::{LaneId, Revision};
+
+use super::Message;
+use crate::engine::lanes::proposals::TrackedRecord;
+use crate::engine::members::changes::add_marks;
+use crate::engine::transfer::tie_breaker;
+use crate::engine::{Core, Effects, EpochRole, Frontier, Then};
+use crate::lane::Cut;
+use crate::order::{EpochRecord, Epochs};
+use crate::replay::Merge;
+
+/// If lane 0's leader cannot log the epoch record within this time, it transfers lane 0 to another
+/// voter.
+const SERVES_WITHIN_MS: u64 = 5000;
+
+/// The state of an epoch that is starting.
+#[derive(Default)]
+pub struct EpochStart {
+    /// The term in which this member leads lane 0, and since when.
+    term: u64,
+    since_ms: u64,
+    /// Whether all cores have been told to take their lanes.
+    takes: bool,
+    /// For each lane, the index of the term's first entry, once committed.
+    opened: Vec<Option<u64>>,
+    record: Option<EpochRecord>,
+    /// Whether the epoch record is committed.
+    is_recorded: bool,
+}
+
+impl EpochStart {
+    /// Runs the next step if this member leads lane 0. A single member elects itself first. `merge`
+    /// holds the entries that this core has received.
+    pub fn proceed(&mut self, core: &mut Core, merge: &Merge, fx: &mut Effects) {
+        if !core.follows() {
+            return;
+        }
+        let is_stopping = core.is_stopping();
+        let group = &mut core.lanes[0].group;
+        if core.members.is_alone && !group.is_leader() && !is_stopping {
+            group.campaign();
+        }
+        if !group.is_leader() {
+            return;
+        }
+        if is_stopping && !core.members.is_alone {
+            // A stopping member transferred lane 0 to this one, which is also stopping.
+            return core.give_up_lead(None, "it is stopping", fx);
+        }
+        let term = group.term();
+        if self.term != term {
+            let mut opened = vec![None; usize::from(core.lane_count)];
+            // The barrier may have been committed while another core was still leaving the last
+            // epoch.
+            let first = core.lanes[0].opened;
+            opened[0] = Some(first.index).filter(|_| first.term == term);
+            *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
+            core.lanes[0].election.won = term;
+        }
+        if core.now_ms() >= self.since_ms + SERVES_WITHIN_MS && self.record.is_none() {
+            // Another voter may have entries that this one cannot get.
+            self.since_ms = core.now_ms();
+            let group = &core.lanes[0].group;
+            let others = group.followers().filter(|(member, _)| core.members.is_voter(*member));
+            let next =
+                others.max_by_key(|(member, matched)| (*matched, tie_breaker(*member, term)));
+            if let Some((member, _)) = next {
+                let reason = "it could not take over all logs within 5 s";
+                return core.give_up_lead(Some(member), reason, fx);
+            }
+        }
+        // Until this entry is committed, the latest membership may be unknown here (R4).
+        if self.opened[0].is_some() && !self.takes {
+            self.takes = true;
+            core.send_to_all(|| Message::Take { term }, fx);
+        }
+        self.log_record(core, merge);
+    }
+
+    /// Records that a lane has committed its barrier for `term` at `index`.
+    pub fn opened(&mut self, lane: LaneId, term: u64, index: u64) {
+        if self.term == term {
+            self.opened[usize::from(lane.0)] = Some(index);
+        }
+    }
+
+    /// Computes P and logs the epoch record, once all lanes have committed their barriers and this
+    /// core has received all entries up to them.
+    fn log_record(&mut self, core: &mut Core, merge: &Merge) {
+        let opened = &self.opened;
+        let Some(opened) = opened.iter().copied().collect::<Option<Vec<u64>>>() else { return };
+        let mut lanes = (0..).map(LaneId).zip(&opened);
+        if self.record.is_some() || !lanes.all(|(lane, index)| merge.newest(lane) >= *index) {
+            return;
+        }
+        let (epoch, cut) = (self.term, merge.cut());
+        let barriers: Vec<_> = opened.into_iter().map(|index| (index, epoch)).collect();
+        // Commit the quorum's directory IDs before serving the first client. The membership record
+        // and the epoch record must each be first in their entry.
+        let mut list = (*core.members.configuration).clone();
+        if add_marks(core, &mut list) {
+            list.version += 1;
+            core.log(LaneId(0), TrackedRecord::Members, &Record::Members(list));
+            core.lanes[0].propose();
+        }
+        let record = Record::Epoch { epoch, cut, barriers: barriers.clone() };
+        core.log(LaneId(0), TrackedRecord::Epoch, &record);
+        self.record = Some(EpochRecord { epoch, cut, barriers });
+    }
+
+    /// Tells all cores to apply everything up to P, once the epoch record is committed at `index`
+    /// in lane 0.
+    pub fn committed(&mut self, core: &mut Core, index: u64, fx: &mut Effects) {
+        let Some(EpochRecord { cut: at, barriers, .. }) = &self.record else { return };
+        self.is_recorded = true;
+        core.waiting.push(*at, Then::Proceed);
+        let commits = std::iter::once(index).chain(barriers[1..].iter().map(|(index, _)| *index));
+        let (epoch, at, commits) = (self.term, *at, commits.collect());
+        let replicated = vec![0; usize::from(core.lane_count)].into();
+        let frontier = Frontier { epoch, at, commits, replicated };
+        core.send_to_all(|| Message::Frontier { by: None, frontier: frontier.clone() }, fx);
+    }
+
+    /// P, once the epoch record is committed. The member serves when everything up to P is applied.
+    fn awaits(&self) -> Option<Revision> {
+        self.record.as_ref().filter(|_| self.is_recorded).map(|record| record.cut)
+    }
+
+    /// Starts the epoch if all cores have applied everything up to P.
+    pub fn release(
+        &mut self,
+        core: &mut Core,
+        epochs: &Epochs,
+        watermark: Revision,
+        fx: &mut Effects,
+    ) {
+        let Some(cut) = self.awaits().filter(|cut| *cut <= watermark) else { return };
+        if epochs.last().is_none_or(|last| last.epoch != self.term) {
+            // The epoch record was committed in this turn, and `merge` has not received it yet.
+            return;
+        }
+        core.order.serve(self.term, cut);
+        let epochs = Arc::new(epochs.clone());
+        core.send_to_all(|| Message::Serve { epochs: Arc::clone(&epochs) }, fx);
+        *self = EpochStart::default();
+    }
+
+    /// Abandons the starting epoch after a lane is lost, unless it is newer than `ended`.
+    pub fn give_up(&mut self, ended: u64) {
+        if self.term <= ended {
+            *self = EpochStart::default();
+        }
+    }
+}
+
+/// The state of an epoch that is ending.
+#[derive(Default)]
+pub struct EpochEnd {
+    /// Counts the cores that have left the epoch, and then those that have removed everything above
+    /// W.
+    cores: u16,
+    at: Revision,
+    cuts: Vec<Cut>,
+    /// The index in lane 0 up to which all control records had taken effect when the epoch ended.
+    pub effective: u64,
+}
+
+impl EpochEnd {
+    /// Counts a core that has left the epoch. Once all have, W is fixed and they remove everything
+    /// above it.
+    pub fn core_left(&mut self, core: &mut Core, epoch: u64, fx: &mut Effects) {
+        self.cores += 1;
+        if self.cores < core.core_count {
+            return;
+        }
+        assert_eq!(core.role(), EpochRole::Leaving(epoch), "this core has left as well");
+        let at = core.order.watermark();
+        self.cores = 0;
+        self.at = at;
+        self.cuts = vec![Cut::default(); usize::from(core.lane_count)];
+        core.order.follow_from(at);
+        core.send_to_all(|| Message::DropAbove { at }, fx);
+    }
+
+    /// Counts a core that has removed everything above W. Once all have, they start following.
+    pub fn core_dropped(&mut self, core: &mut Core, settled: Vec<(LaneId, Cut)>, fx: &mut Effects) {
+        for (lane, cut) in settled {
+            self.cuts[usize::from(lane.0)] = cut;
+        }
+        self.cores += 1;
+        if self.cores < core.core_count {
+            return;
+        }
+        let EpochEnd { at, cuts, .. } = std::mem::take(self);
+        let cuts: Arc<[Cut]> = cuts.into();
+        core.send_to_all(|| Message::Follow { at, cuts: Arc::clone(&cuts) }, fx);
+    }
+}

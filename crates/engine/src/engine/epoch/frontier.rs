@@ -1,0 +1,49 @@
+//! Tells followers how far they may apply entries (R8). Runs on the leader's coordinator.
+
+use cored_store::types::Revision;
+
+use crate::engine::{Core, Effects, Frontier, PeerMessage};
+
+/// Tracks the last frontier sent.
+#[derive(Default)]
+pub struct FrontierSender {
+    at: Revision,
+    /// Whether to resend it, because messages can be lost.
+    must_repeat: bool,
+}
+
+impl FrontierSender {
+    /// The next revision to announce, or `None` if there are no followers.
+    pub fn awaits(&self, core: &Core) -> Option<Revision> {
+        (core.leads() && !core.members.is_alone).then(|| self.at.next())
+    }
+
+    /// Resends the last frontier in this turn, in case it was lost.
+    pub fn repeat(&mut self) {
+        self.must_repeat = true;
+    }
+
+    /// Sends a frontier if W has advanced or a resend is due.
+    pub fn send(&mut self, core: &Core, fx: &mut Effects) {
+        let Some(next) = self.awaits(core) else { return };
+        // Load W before the commit indexes, so that they cover everything up to W.
+        let at = core.order.watermark();
+        if at < next && !self.must_repeat {
+            return;
+        }
+        *self = FrontierSender { at, must_repeat: false };
+        let (commits, replicated) = core.order.commits();
+        let frontier = Frontier { epoch: core.epoch(), at, commits, replicated };
+        let message = |to| (to, PeerMessage::Frontier(frontier.clone()));
+        fx.peers.extend(core.members.others().map(message));
+    }
+}
+
+/// Publishes, for each lane that this core leads, the index that all members have replicated. A
+/// lane retains at most `bytes_max` for unresponsive members.
+pub fn publish_replicated(core: &mut Core, bytes_max: u64) {
+    for state in &mut core.lanes {
+        state.update_replicated(bytes_max);
+        core.order.set_replicated(state.lane(), state.replicated_index);
+    }
+}

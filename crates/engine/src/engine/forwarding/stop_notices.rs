@@ -1,0 +1,100 @@
+//! The shutdown handshake that ensures that no forwarded request is lost.
+//!
+//! Once a stopping member is no longer the leader, each of its cores sends every peer a *stop
+//! notice*, announcing that it accepts no more requests. Every core of the peer acknowledges it and
+//! stops forwarding. An acknowledgement arrives after all requests forwarded by the same core, so
+//! by the last one, this member has received and rejected them all.
+//!
+//! A stop notice is a forwarded request whose ID has the [`STOP_NOTICE`] bit set.
+
+use std::collections::BTreeMap;
+
+use cored_store::types::Revision;
+
+use crate::engine::requests::answers::STOP_NOTICE;
+use crate::engine::{Asker, Core, Effects, PeerMessage};
+use crate::request::{Answer, Error, Reply, Request, RequestId};
+
+/// How long to wait for the acknowledgements.
+const ACK_TIMEOUT_MS: u64 = 1000;
+
+pub fn is_stop_notice(id: RequestId) -> bool {
+    id.number & STOP_NOTICE != 0
+}
+
+/// The stop notices sent by this core.
+pub struct StopNotices {
+    /// The notices that are not fully acknowledged yet.
+    open: BTreeMap<RequestId, StopNotice>,
+    sent_ms: u64,
+}
+
+struct StopNotice {
+    to: u64,
+    /// The number of cores that have not acknowledged. `None` until the first acknowledgement,
+    /// which carries the core count.
+    missing: Option<i64>,
+}
+
+impl StopNotices {
+    pub fn send(core: &Core, session: u64, fx: &mut Effects) -> StopNotices {
+        let mut open = BTreeMap::new();
+        for (count, to) in (0..).zip(core.members.others()) {
+            let permit = core.control.auth.permit();
+            let id = RequestId { number: STOP_NOTICE | count, permit };
+            open.insert(id, StopNotice { to, missing: None });
+            let asker = Asker { session, core: core.id, id };
+            fx.peers.push((to, PeerMessage::Forward { asker, request: Request::ReadIndex }));
+        }
+        StopNotices { open, sent_ms: core.now_ms() }
+    }
+
+    /// A core's acknowledgement of a stop notice. Its revision field carries the member's core
+    /// count.
+    pub fn answer(core: &Core) -> Answer {
+        Answer { revision: Revision(core.core_count.into()), reply: Reply::Done }
+    }
+
+    /// Counts an acknowledgement from one of a peer's cores.
+    pub fn answered(&mut self, id: RequestId, answer: &Result<Answer, Error>) {
+        let (Some(notice), Ok(answer)) = (self.open.get_mut(&id), answer) else { return };
+        let Revision(cores) = answer.revision;
+        let missing = notice.missing.get_or_insert(cores);
+        *missing -= 1;
+        if *missing <= 0 {
+            self.open.remove(&id);
+        }
+    }
+
+    /// Stops waiting for a member that has exited or is unreachable.
+    pub fn member_gone(&mut self, member: u64) {
+        self.open.retain(|_, notice| notice.to != member);
+    }
+
+    /// Whether all peers have acknowledged, or the timeout has passed.
+    pub fn are_answered(&self, now_ms: u64) -> bool {
+        self.open.is_empty() || now_ms >= self.sent_ms + ACK_TIMEOUT_MS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_may_exit_once_every_core_of_every_peer_has_acknowledged() {
+        let id = |count| RequestId::of_member(STOP_NOTICE | count);
+        let notice = |to| StopNotice { to, missing: None };
+        let open = [(id(0), notice(2)), (id(1), notice(3)), (id(2), notice(4))].into();
+        let mut notices = StopNotices { open, sent_ms: 100 };
+        let of_cores = |cores| Ok(Answer { revision: Revision(cores), reply: Reply::Done });
+        notices.answered(id(0), &of_cores(3));
+        notices.answered(id(1), &of_cores(1));
+        notices.answered(id(0), &of_cores(3));
+        notices.member_gone(4);
+        assert!(!notices.are_answered(101), "a core of member 2 has not acknowledged");
+        assert!(notices.are_answered(100 + ACK_TIMEOUT_MS), "the wait times out");
+        notices.answered(id(0), &of_cores(3));
+        assert!(notices.are_answered(101));
+    }
+}

@@ -1,0 +1,559 @@
+//! The per-core engine: shards and lanes, cross-shard operations, and the requests and watch
+//! streams of the core's clients.
+//!
+//! A turn is [`Engine::begin`], one [`Engine::step`] per [`Input`], then [`Engine::flush`]. These
+//! do no I/O; they only fill [`Effects`]. The core's drive loop (`node::core`) executes the
+//! effects: it appends records to the log, sends messages to other cores and members, and delivers
+//! responses. The simulation runs the same code from a seed.
+//!
+//! ```text
+//! request ─▶ requests ─▶ (this or another core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
+//!               │            the reply is in `waiting` ◀── watermark ◀── committed
+//!               ├─▶ operations::transactions: latch, read, log one record, apply, release
+//!               ├─▶ reads::sharded: read several shards at one revision, merge
+//!               └─▶ coordinator (lane 0's core): leases, compaction, members, alarms
+//! ```
+//!
+//! Each protocol has its own state and its own module, whose documentation describes it. A module
+//! holds both the coordinator's side and the per-core side. State shared between protocols is in
+//! `Core`, which their methods take as an argument.
+//!
+//! ```text
+//! turn         the engine's interface                  core          state shared by all protocols
+//! message      messages between cores                  peer_message  messages between members
+//! waiting      actions gated on the watermark
+//!
+//! requests      client requests on the leader           lanes         shards, records, the log
+//! operations    cross-shard writes                      moves         range moves between shards
+//! reads         cross-shard reads                       control       leases, alarms, users, compaction
+//! watches       watch streams                           checkpoint    checkpoint creation
+//! forwarding    requests while another member leads     members       membership changes
+//! epoch         elections and epoch changes             confirmation  leadership checks for reads
+//! transfer      leadership transfer                     coordinator   extra state on lane 0's core
+//! reports       statistics and log events
+//! ```
+
+mod checkpoint;
+mod confirmation;
+mod control;
+mod coordinator;
+mod core;
+mod epoch;
+mod forwarding;
+mod lanes;
+mod members;
+mod message;
+mod moves;
+mod operations;
+mod peer_message;
+mod reads;
+mod reports;
+mod requests;
+mod transfer;
+mod turn;
+mod waiting;
+mod watches;
+
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb as pb;
+
+pub use checkpoint::build::CheckpointBuild;
+pub use checkpoint::director::STOP_MS;
+pub use message::CoreMessage;
+pub use peer_message::{Asker, Frontier, Impossible, NeedsCheckpoint, PeerMessage};
+pub use reports::note::{Decision, ListChange, Note, Step};
+pub use reports::stats::CoreStats;
+pub use turn::{Effects, Input, Setup};
+
+use cored_store::auth;
+use cored_store::format_version::ClusterVersion;
+use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::watch::{Counts, Hub};
+
+use self::core::{Core, EpochRole};
+use crate::lane::Group;
+use crate::order::Order;
+use crate::replay::{LanePast, Merge, Start};
+use crate::shard::Shard;
+use checkpoint::director::Checkpointing;
+use checkpoint::growth::{Growth, GrowthMeter};
+use control::compaction::Compaction;
+use control::garbage::GarbageCollection;
+use control::leases::Leases;
+use coordinator::Coordinator;
+use epoch::follower::Follower;
+use forwarding::Forwarding;
+use lanes::log_writer::LogWriter;
+use lanes::state::LaneState;
+use members::membership::Membership;
+use message::Origin;
+use operations::transactions::CrossShardTransactions;
+use reads::queries::ShardsQueries;
+use reads::sharded::ShardedReads;
+use reports::Reports;
+use requests::backpressure::Backpressure;
+use requests::shard::ShardRequests;
+use waiting::Then;
+use watches::Watches;
+
+/// The state of one core.
+pub struct Engine {
+    core: Core,
+    /// Present only on lane 0's core.
+    coordinator: Option<Box<Coordinator>>,
+    follower: Follower,
+    forwarding: Forwarding,
+    requests: ShardRequests,
+    transactions: CrossShardTransactions,
+    reads: ShardedReads,
+    watches: Watches,
+    queries: ShardsQueries,
+    backpressure: Backpressure,
+    garbage: GarbageCollection,
+    log: LogWriter,
+    growth: GrowthMeter,
+    reports: Reports,
+    piece_bytes: usize,
+    raft_tick_ms: u64,
+    raft_tick_due_ms: u64,
+    /// See [`CoreStats::late_heartbeats`].
+    late_heartbeats: u64,
+    /// Per-lane limit on the entries retained in memory for unresponsive members.
+    kept_bytes_max: u64,
+    /// Replaces `kept_bytes_max` while another member is copying this member's checkpoint.
+    copied_bytes_max: u64,
+}
+
+impl Engine {
+    /// Creates a core's engine, which does not serve clients yet.
+    #[must_use]
+    pub fn new(setup: Setup) -> Engine {
+        let Start { at, control, epochs, cuts, has_void, members: known, proven } = setup.start;
+        let members = known.filter(|known| known.replaces(&setup.members));
+        let members = Membership::new(setup.member, Arc::new(members.unwrap_or(setup.members)));
+        let base = setup.base;
+        let mut are_keys_known = true;
+        let lanes = setup.groups.into_iter().map(|(lane, LanePast { group, draft })| {
+            let mut shard = Shard::new(setup.limits);
+            let owned = control.map.of_lane(lane).collect();
+            // The base records any corrupt block, and the leader raises the alarm from there. Every
+            // core reads all blocks with leased keys, so all cores compute the same value.
+            are_keys_known &= match draft {
+                Some(draft) => {
+                    assert!(draft.knows(&control.map), "the draft has a different range map");
+                    draft.begin(&mut shard, owned)
+                }
+                None => shard.begin(owned, base.as_ref()),
+            };
+            shard.compact(control.compacted);
+            LaneState::new(
+                shard,
+                Group::new(lane, members.id, &members.voters, group),
+                &setup.limits,
+            )
+        });
+        let lanes = lanes.collect();
+        setup.order.follow_from(at);
+        let has_garbage = control.compacted > Revision::ZERO;
+        let counts = (setup.cores, setup.lanes);
+        let core =
+            Core::new(setup.core, counts, setup.limits, setup.order, members, control, lanes);
+        let is_coordinator = core.is_coordinator();
+        let members_version = core.members.configuration.version;
+        let coordinator = is_coordinator.then(|| {
+            let compaction = Compaction::new(setup.cores, setup.auto_compaction);
+            let due =
+                Growth { log_bytes: setup.checkpoint_bytes, memory_bytes: setup.memory_bytes_max };
+            let checkpoint = Checkpointing::new(base, has_void, due, setup.logs_scale);
+            let leases = Leases::new(are_keys_known);
+            let member_id = setup.hub.member_id;
+            Box::new(Coordinator::new(&core, member_id, compaction, leases, checkpoint))
+        });
+        Engine {
+            coordinator,
+            follower: Follower::new(Merge::new(at, &cuts, epochs), proven),
+            forwarding: Forwarding::new(setup.session),
+            requests: ShardRequests::default(),
+            transactions: CrossShardTransactions::default(),
+            reads: ShardedReads::default(),
+            watches: Watches::new(Hub::new(core.id, setup.hub)),
+            queries: ShardsQueries::default(),
+            backpressure: Backpressure::default(),
+            garbage: GarbageCollection::new(has_garbage),
+            log: LogWriter::new(members_version),
+            growth: GrowthMeter::new(if is_coordinator { setup.log_bytes } else { 0 }),
+            reports: Reports::default(),
+            piece_bytes: setup.piece_bytes,
+            raft_tick_ms: setup.raft_tick_ms,
+            raft_tick_due_ms: 0,
+            late_heartbeats: 0,
+            kept_bytes_max: setup.checkpoint_bytes.min(setup.memory_bytes_max)
+                / 2
+                / u64::from(setup.lanes),
+            copied_bytes_max: setup.memory_bytes_max / u64::from(setup.lanes),
+            core,
+        }
+    }
+
+    /// Starts a turn and loads the watermark. Call this before draining the messages from other
+    /// cores, and pass all of them to this turn, so that the core has every event up to that
+    /// watermark (R11).
+    pub fn begin(&mut self) {
+        self.core.begin_turn();
+        self.follower.begin_turn();
+    }
+
+    pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {
+        self.core.advance(now_ms);
+        let Engine { core, reads, .. } = self;
+        match input {
+            Input::Request(id, request) => self.request(id, request, fx),
+            Input::Abandoned(id) => self.requests.abandoned(core, id, fx),
+            Input::Watch(stream, input) => self.watches.input(core, reads, stream, input, fx),
+            Input::Mesh(from, message) => self.core_message(from, message, fx),
+            Input::Peer(from, message) => self.peer_message(from, message, fx),
+            Input::PeerGone(member) => self.peer_gone(member, fx),
+            Input::Mark { member, mark } => {
+                core.marks.insert(member, mark);
+                self.coordinate(|it, core| it.leading.members.log_marks(core));
+            }
+            Input::Release { member, release } => {
+                core.releases.insert(member, release);
+            }
+            Input::Persisted(turn) => self.log.persisted(core, turn, fx),
+            Input::Tick { logged_bytes } => {
+                self.growth.logged(logged_bytes);
+                self.tick(fx);
+            }
+            Input::Move { range, to } => {
+                self.coordinate(|coordinator, core| coordinator.move_range(core, range, to, fx));
+            }
+            Input::Built(base) => {
+                self.coordinate(|coordinator, core| coordinator.checkpoint.built(core, base, fx));
+            }
+            Input::Full(is_full) => {
+                self.coordinate(|coordinator, core| coordinator.disk_changed(core, is_full, fx));
+            }
+            Input::Stop => self.stop(fx),
+        }
+        self.run_local(fx);
+    }
+
+    /// Finishes a turn: proposes new records, advances the watermark, and releases the replies that
+    /// it covers.
+    pub fn flush(&mut self, now_ms: u64, fx: &mut Effects) {
+        self.core.advance(now_ms);
+        self.log.compare_disks(&self.core);
+        self.continue_transfer(fx);
+        self.check_lead(fx);
+        self.take_lanes(fx);
+        if self.follower.install_committed(&mut self.core, fx) {
+            self.take_effect(fx);
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.epoch_start.proceed(&mut self.core, self.follower.merge(), fx);
+        }
+        self.continue_long_work(fx);
+        self.run_local(fx);
+        loop {
+            self.drain_lanes(fx);
+            let watermark = self.publish(fx);
+            self.release(watermark, fx);
+            self.run_local(fx);
+            // A checkpoint at this watermark needs the control records up to it, which have now
+            // taken effect.
+            if let Some(coordinator) = &mut self.coordinator {
+                let epochs = self.follower.epochs();
+                coordinator.freeze_for_checkpoint(&mut self.core, epochs, watermark, fx);
+            }
+            self.run_local(fx);
+            if self.has_batch() {
+                continue;
+            }
+            self.watches.send_events(&mut self.core, fx);
+            self.ask_others(fx);
+            let is_settled = self.update_awaited();
+            if is_settled {
+                break;
+            }
+        }
+        self.watches.advance(&mut self.core, &mut self.reads, fx);
+        self.run_local(fx);
+        if self.core.is_stopping() && self.is_finished() {
+            self.log.end(&mut self.core, fx);
+        }
+        self.core.events_sent(fx);
+        self.reports.usage(&self.core);
+        // `Watches::advance` may have changed the revision that watchers wait for, and the
+        // watermark may already have reached it. Reads of keys that just moved here may also be
+        // pending.
+        let is_settled = self.update_awaited() && self.requests.is_empty();
+        if !is_settled || self.has_batch() {
+            self.core.want_turn();
+        }
+    }
+
+    /// Whether the next turn should start immediately, even without input.
+    #[must_use]
+    pub fn wants_turn(&self) -> bool {
+        self.core.wants_turn()
+    }
+
+    /// The number of replies on this core that are waiting for the watermark.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.core.waiting.answers()
+    }
+
+    /// Whether this member is the leader and this core is serving clients.
+    #[must_use]
+    pub fn serves(&self) -> bool {
+        self.core.leads()
+    }
+
+    /// The Raft term of this core's first lane, for response headers.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.core.term()
+    }
+
+    /// The users and roles in effect on this core.
+    #[must_use]
+    pub fn auth(&self) -> &Arc<auth::Store> {
+        &self.core.control.auth
+    }
+
+    /// The cluster version in effect on this core.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        self.core.control.version
+    }
+
+    /// The active alarms. Empty except on lane 0's core.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<pb::AlarmMember> {
+        let all = self.core.control.alarms.of(0);
+        if self.core.is_coordinator() { all.collect() } else { Vec::new() }
+    }
+
+    /// The revision state shared by all cores of this member.
+    #[must_use]
+    pub fn order(&self) -> &Order {
+        &self.core.order
+    }
+
+    /// The revision of this core's latest unacknowledged write.
+    #[must_use]
+    pub fn newest_write(&self) -> Option<Revision> {
+        self.core.waiting.newest_answer()
+    }
+
+    /// Watch hub statistics. O(watchers).
+    #[must_use]
+    pub fn watch_counts(&self) -> Counts {
+        self.watches.counts()
+    }
+
+    /// Whether this core has finished all work after [`Input::Stop`].
+    #[must_use]
+    pub fn drained(&self) -> bool {
+        self.log.has_ended() && self.is_finished()
+    }
+
+    /// Whether shutdown is complete, except for logging the final commit indexes.
+    fn is_finished(&self) -> bool {
+        self.core.is_stopping()
+            && self.core.lanes.iter().all(LaneState::is_quiet)
+            && self.transactions.is_empty()
+            && self.core.waiting.answers() == 0
+            && self.log.is_idle()
+            && self.backpressure.is_empty()
+            && self.requests.is_empty()
+            && self.forwarding.may_end(&self.core)
+            && self.coordinator.as_ref().is_none_or(|it| it.is_quiet(&self.core))
+    }
+
+    /// Forces a step-down in one of this core's lanes. For the simulation.
+    pub fn lose(&mut self, lane: LaneId) {
+        self.core.lane(lane).group.step_down();
+    }
+
+    /// The size of this core's in-memory log entries. For the simulation.
+    pub fn entry_bytes(&self) -> u64 {
+        self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
+    }
+
+    /// The compaction revision in effect on this core. For the simulation.
+    pub fn compacted(&self) -> Revision {
+        self.core.control.compacted
+    }
+
+    /// The membership version in effect on this core. For the simulation.
+    pub fn membership_version(&self) -> u64 {
+        self.core.members.configuration.version
+    }
+
+    /// Asserts this core's invariants between turns. For the simulation.
+    pub fn check(&self) {
+        let core = &self.core;
+        let watermark = core.order.watermark();
+        for state in &core.lanes {
+            state.proposals.check(watermark);
+            let is_quiet = state.proposals.oldest().is_none();
+            assert!(core.leads() || is_quiet, "only a leader takes revisions");
+        }
+        core.waiting.check();
+        assert!(core.has_sent_all());
+    }
+
+    /// Calls `act` with the coordinator. Panics unless this is lane 0's core.
+    fn coordinate(&mut self, act: impl FnOnce(&mut Coordinator, &mut Core)) {
+        let coordinator = self.coordinator.as_mut().expect("on the core of lane 0");
+        act(coordinator, &mut self.core);
+    }
+
+    fn has_batch(&self) -> bool {
+        self.core.lanes.iter().any(|state| state.proposals.has_batch())
+    }
+
+    /// Proposes every lane's batch and processes the output of its Raft group.
+    fn drain_lanes(&mut self, fx: &mut Effects) {
+        for lane_index in 0..self.core.lanes.len() {
+            self.core.lanes[lane_index].propose();
+            while let Some(progress) = self.log.drain(&mut self.core, lane_index, fx) {
+                let has_more = progress.has_more;
+                self.lane_progressed(lane_index, progress, fx);
+                if !has_more {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Finishes revisions (R2), publishes the watermark, and wakes the cores waiting for it.
+    fn publish(&mut self, fx: &mut Effects) -> Revision {
+        let watermark = match self.core.role() {
+            EpochRole::Leaving(_) => return self.core.order.watermark(),
+            EpochRole::Following => self.publish_installed(fx),
+            EpochRole::Leading(_) => {
+                for state in &mut self.core.lanes {
+                    if state.proposals.retire() {
+                        self.core.order.hold(state.lane(), state.proposals.oldest());
+                    }
+                }
+                self.core.order.publish()
+            }
+        };
+        for core in self.core.other_cores() {
+            if self.core.order.is_awaited(core) && !fx.wake.contains(&core) {
+                fx.wake.push(core);
+            }
+        }
+        watermark
+    }
+
+    /// Sends the frontier to followers (R8) and requests the leadership confirmations that pending
+    /// requests need (R7).
+    fn ask_others(&mut self, fx: &mut Effects) {
+        let core = &mut self.core;
+        if core.members.is_alone {
+            return;
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.leading.frontier.send(core, fx);
+        }
+        self.forwarding.ask_read_index(core, fx);
+        self.forwarding.send_stop_notices(core, fx);
+        if let Some(upto) = core.answers.confirming.ask(core.leads()) {
+            core.send(CoreId(0), confirmation::Message::Confirm { upto }, fx);
+        }
+        self.run_local(fx);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.leading.rounds.begin(&mut self.core);
+        }
+    }
+
+    /// Advances long-running work by one bounded step, so that turns stay short.
+    fn continue_long_work(&mut self, fx: &mut Effects) {
+        self.core.send_pieces(self.piece_bytes, fx);
+        self.requests.process_waiting(&mut self.core, fx);
+        let effective = self.effective_index();
+        checkpoint::steps::forget_entries(&mut self.core, &self.follower, effective);
+        members::changes::tell_caught_up(&mut self.core, fx);
+        self.start_held_back(fx);
+        self.transactions.proceed(&mut self.core, fx);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.continue_large_revisions(&mut self.core, fx);
+            coordinator.end_leases(&mut self.core, fx);
+            coordinator.leading.members.proceed(&mut self.core, fx);
+            coordinator.checkpoint.begin_if_requested(&mut self.core, fx);
+        }
+        self.queries.process_next(&mut self.core, fx);
+        self.garbage.collect(&mut self.core, fx);
+    }
+
+    fn tick(&mut self, fx: &mut Effects) {
+        let core = &mut self.core;
+        core.control.forget_ended(core.order.watermark());
+        if core.now_ms() >= self.raft_tick_due_ms {
+            // As in etcd, a heartbeat is late after twice its interval.
+            let is_late = core.now_ms() > self.raft_tick_due_ms + self.raft_tick_ms;
+            let sends = core.is_coordinator() && core.leads() && !core.members.is_alone;
+            self.late_heartbeats += u64::from(is_late && sends);
+            self.raft_tick_due_ms = core.now_ms() + self.raft_tick_ms;
+            // Only lane 0 starts an election after a timeout (R4).
+            let ticks =
+                |state: &&mut LaneState| state.lane() == LaneId(0) || state.group.is_leader();
+            core.lanes.iter_mut().filter(ticks).for_each(|state| state.group.tick());
+            self.log.raft_tick(core, self.raft_tick_ms, fx);
+            members::changes::ask_whether_removed(core, fx);
+            if let Some(coordinator) = &mut self.coordinator {
+                coordinator.replacement.tick(core);
+                coordinator.leading.members.log_marks(core);
+            }
+            if !core.members.is_alone && core.leads() {
+                let is_copied = core.order.is_copied(core.now_ms());
+                let most = if is_copied { self.copied_bytes_max } else { self.kept_bytes_max };
+                epoch::frontier::publish_replicated(core, most);
+                transfer::tell_behind(core, fx);
+                if let Some(coordinator) = &mut self.coordinator {
+                    coordinator.leading.frontier.repeat();
+                }
+            }
+        }
+        self.log.tick(core, fx);
+        let is_all_proven = self.follower.is_all_proven();
+        let serves_alone = self.forwarding.begin_to_answer_alone(core, is_all_proven);
+        if self.log.hangs(core.now_ms(), self.raft_tick_ms) {
+            core.order.note_hang(core.now_ms());
+        }
+        if self.forwarding.tick(core, self.follower.last_part_ms(), self.raft_tick_ms, fx)
+            || serves_alone
+        {
+            self.start_waiting(fx);
+        }
+        self.garbage.tick();
+        if self.reports.load(&mut self.core, fx) {
+            self.growth.report(&mut self.core, false, fx);
+        } else {
+            self.growth.report_if_large(&mut self.core, fx);
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            let lags = self.follower.lags(&self.core);
+            coordinator.tick(&mut self.core, lags, fx);
+        }
+    }
+
+    fn stop(&mut self, fx: &mut Effects) {
+        self.core.stop();
+        self.backpressure.limit(&mut self.core, None);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.stop(&mut self.core);
+        }
+        self.growth.report(&mut self.core, true, fx);
+    }
+}
+
+#[cfg(test)]
+mod tests;

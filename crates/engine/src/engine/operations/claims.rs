@@ -1,0 +1,226 @@
+//! A cross-shard operation's latches and logged records (R9), tracked on the core that directs it.
+//!
+//! ```text
+//! in each shard, in ascending key order   latch the keys, and read what the operation needs
+//! in one lane                             take a revision, and log one record
+//! in each shard                           apply the record, and release the latches
+//! ```
+//!
+//! The directing core is the one whose lane logs the record, so the revision is taken in the same
+//! turn that appends the record (R3).
+//!
+//! A large revision is logged in parts and applied one part per turn (R16). Applying starts only
+//! when all its parts and all earlier revisions are committed, so it never waits for a quorum, and
+//! a checkpoint can safely wait for it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use cored_store::redo::{Chunk, Chunks, Part, Write};
+use cored_store::types::{LaneId, Revision};
+
+use super::{Installing, Message, Want};
+use crate::engine::{Core, Effects, Then};
+use crate::route::latch::ClaimKind;
+use crate::route::{Claim, ClaimId};
+
+/// A claim on the shard of `lane`, and what to read once it is granted.
+pub struct ClaimStep {
+    pub lane: LaneId,
+    pub claim: Claim,
+    pub want: Want,
+}
+
+impl ClaimStep {
+    /// The same step for every shard.
+    pub fn for_all(core: &Core, claim: &Claim, want: &Want) -> Vec<ClaimStep> {
+        let step = |lane| ClaimStep { lane, claim: claim.clone(), want: want.clone() };
+        (0..core.lane_count).map(LaneId).map(step).collect()
+    }
+}
+
+/// The progress of one cross-shard operation.
+pub struct Claims {
+    pub op: ClaimId,
+    /// The remaining claims, in order.
+    steps: std::vec::IntoIter<ClaimStep>,
+    /// Lanes in whose shards the operation holds or has requested latches.
+    lanes: BTreeSet<LaneId>,
+    /// Set once the operation's records are logged.
+    logged: Option<LoggedRecords>,
+}
+
+/// An operation's records that are logged but not yet applied in all shards.
+struct LoggedRecords {
+    lane: LaneId,
+    /// The revisions of the first and last record. The lane took none in between for another
+    /// operation.
+    revisions: (Revision, Revision),
+    /// The number of shards that have not applied the records yet.
+    installs: usize,
+    /// For a large revision, the records not yet sent to the shards.
+    unapplied: Option<VecDeque<LoggedChunk>>,
+}
+
+struct LoggedChunk {
+    at: Revision,
+    part: Option<Part>,
+    chunk: Arc<Chunk>,
+}
+
+impl LoggedChunk {
+    fn decode(self) -> Installing {
+        let LoggedChunk { at, part, chunk } = self;
+        let subs = part.map_or(0, |part| part.first_sub)..;
+        Installing { at, writes: subs.zip(chunk.writes().to_vec()).collect(), ends: None, part }
+    }
+}
+
+impl Claims {
+    pub fn new(core: &mut Core, steps: Vec<ClaimStep>) -> Claims {
+        let op = ClaimId { core: core.id, number: core.new_operation() };
+        Claims { op, steps: steps.into_iter(), lanes: BTreeSet::new(), logged: None }
+    }
+
+    /// Sets the next claims, once all earlier ones are granted.
+    pub fn add(&mut self, steps: Vec<ClaimStep>) {
+        self.steps = steps.into_iter();
+    }
+
+    /// The lowest lane in whose shard the operation holds latches.
+    pub fn lowest_lane(&self) -> LaneId {
+        *self.lanes.first().expect("at least one shard")
+    }
+
+    /// Issues the next claim. Returns false if all are granted.
+    pub fn claim_next(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+        let Some(ClaimStep { lane, claim, want }) = self.steps.next() else { return false };
+        let kind = if self.lanes.is_empty() { ClaimKind::First } else { ClaimKind::Later };
+        self.lanes.insert(lane);
+        let message = Message::Claim { op: self.op, lane, claim, kind, want };
+        core.send(core.core_of(lane), message, fx);
+        true
+    }
+
+    /// Logs the writes for the ascending revisions that `lane` has just taken, and starts applying
+    /// them. If one is large, [`Claims::proceed`] must be called every turn.
+    pub fn log(
+        &mut self,
+        core: &mut Core,
+        lane: LaneId,
+        revisions: Vec<(Revision, Chunks)>,
+        fx: &mut Effects,
+    ) {
+        let state = core.lane(lane);
+        let mut unapplied = VecDeque::new();
+        for (at, writes) in revisions {
+            for (part, chunk) in writes.into_parts() {
+                let chunk = Arc::new(chunk);
+                if let Some(part) = part {
+                    state.proposals.add_part(&state.group, at, part, Arc::clone(&chunk));
+                } else {
+                    chunk.begin_record(state.proposals.batch(), at, None);
+                    state.proposals.batch().extend_from_slice(chunk.bytes());
+                    state.add_revision(at, false);
+                }
+                unapplied.push_back(LoggedChunk { at, part, chunk });
+            }
+        }
+        if unapplied.iter().all(|logged| logged.part.is_none()) {
+            let records = unapplied.into_iter().map(LoggedChunk::decode).collect();
+            return self.install(core, lane, records, fx);
+        }
+        let revisions = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
+        core.waiting.push(revisions.0.prev(), Then::Turn);
+        core.want_turn();
+        let unapplied = Some(unapplied);
+        self.logged = Some(LoggedRecords { lane, revisions, installs: 0, unapplied });
+    }
+
+    /// Sends the next part of a large revision once the shards have applied the previous one.
+    /// Returns true when all parts are applied; the caller must then finish the operation.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+        let Some(LoggedRecords { lane, revisions, installs: 0, unapplied: Some(unapplied) }) =
+            &mut self.logged
+        else {
+            return false;
+        };
+        let (first, last) = *revisions;
+        if core.order.watermark() < first.prev() || !core.lane(*lane).proposals.is_committed(last) {
+            return false;
+        }
+        let Some(next) = unapplied.pop_front() else {
+            // Not in the turn that applies the last part: W would advance before that turn's events
+            // are queued (R11).
+            core.lane(*lane).proposals.installed(first, last);
+            return true;
+        };
+        core.order.note_applying(last, core.now_ms() + core.limits.applying_ms);
+        self.send(core, vec![next.decode()], fx);
+        false
+    }
+
+    /// Sends newly logged records to the shards.
+    pub fn install(
+        &mut self,
+        core: &mut Core,
+        logged_by: LaneId,
+        records: Vec<Installing>,
+        fx: &mut Effects,
+    ) {
+        let at = |record: Option<&Installing>| record.expect("at least one record").at;
+        let revisions = (at(records.first()), at(records.last()));
+        let unapplied = None;
+        self.logged = Some(LoggedRecords { lane: logged_by, revisions, installs: 0, unapplied });
+        self.send(core, records, fx);
+    }
+
+    /// Sends records to the shards whose keys they change. A lease revocation goes to all shards,
+    /// because every core tracks all leases. So does the last part of a large revision, for the
+    /// watchers.
+    fn send(&mut self, core: &mut Core, records: Vec<Installing>, fx: &mut Effects) {
+        let mut per_lane: BTreeMap<LaneId, Vec<Installing>> = BTreeMap::new();
+        for Installing { at, writes, ends, part } in records {
+            let mut parts: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
+            if ends.is_some() || part.is_some_and(|part| part.is_last) {
+                parts.extend((0..core.lane_count).map(|lane| (LaneId(lane), Vec::new())));
+            }
+            for (sub, write) in writes {
+                let lane = core.control.map.lane_of(&write.key);
+                parts.entry(lane).or_default().push((sub, write));
+            }
+            for (lane, writes) in parts {
+                per_lane.entry(lane).or_default().push(Installing { at, writes, ends, part });
+            }
+        }
+        self.logged.as_mut().expect("records are logged first").installs = per_lane.len();
+        for (lane, records) in per_lane {
+            core.send(core.core_of(lane), Message::Install { op: self.op, lane, records }, fx);
+        }
+    }
+
+    /// Counts a shard that has applied the records. Returns true when all have; the caller must
+    /// then finish the operation. For a large revision, [`Claims::proceed`] reports completion
+    /// instead.
+    pub fn installed(&mut self, core: &mut Core) -> bool {
+        let logged = self.logged.as_mut().expect("records are logged before they are applied");
+        logged.installs -= 1;
+        if logged.installs > 0 {
+            return false;
+        }
+        if logged.unapplied.is_some() {
+            core.want_turn();
+            return false;
+        }
+        let (first, last) = logged.revisions;
+        core.lane(logged.lane).proposals.installed(first, last);
+        true
+    }
+
+    /// Finishes the operation by releasing all its latches.
+    pub fn release(self, core: &mut Core, fx: &mut Effects) {
+        for lane in self.lanes {
+            core.send(core.core_of(lane), Message::Release { op: self.op, lane }, fx);
+        }
+    }
+}

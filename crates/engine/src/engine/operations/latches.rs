@@ -1,0 +1,123 @@
+//! The shard's side of cross-shard operations: grants latches, reads, and applies records (R9).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_store::types::{LaneId, LeaseId};
+
+use super::{ClaimResult, Installing, Message, Want};
+use crate::engine::control::lease_end;
+use crate::engine::lanes::state::Waiting;
+use crate::engine::requests::writes::{KeyLocation, ranges_of};
+use crate::engine::{Core, Effects};
+use crate::route::latch::{ClaimKind, Granted};
+use crate::route::{Claim, ClaimId};
+
+impl Core {
+    pub fn claim(
+        &mut self,
+        op: ClaimId,
+        lane: LaneId,
+        claim: Claim,
+        kind: ClaimKind,
+        want: Want,
+        fx: &mut Effects,
+    ) {
+        let index = self.lane_index(lane);
+        if self.locate(index, &claim.ranges) == KeyLocation::Arriving {
+            let message = Message::Claim { op, lane, claim, kind, want };
+            return self.lanes[index].awaiting_keys.push((op.core, message.into()));
+        }
+        let (kept, wanted) = (claim.clone(), want.clone());
+        let waiter = || Waiting::Claim(op, kept, wanted);
+        match self.lanes[index].latches.claim(op, claim.clone(), kind, waiter) {
+            Granted::Now => self.grant(op, lane, &claim, want, fx),
+            Granted::Later => {}
+        }
+    }
+
+    /// Reads what a granted claim wants and sends it to the operation's core.
+    fn grant(&mut self, op: ClaimId, lane: LaneId, claim: &Claim, want: Want, fx: &mut Effects) {
+        let index = self.lane_index(lane);
+        let result = if self.locate(index, &claim.ranges) != KeyLocation::Here {
+            ClaimResult::WrongOwner(self.control.map.version())
+        } else {
+            match want {
+                Want::Latches => ClaimResult::Latches,
+                Want::KeysOf(leases) => ClaimResult::Keys(self.keys_of(index, &leases, claim)),
+                Want::Reads(mut reads) => {
+                    let whole = self.unless_corrupt(|core| {
+                        let (shard, control) = (&core.lanes[index].shard, &core.control);
+                        let context = Core::context(control, &core.order, shard.highest());
+                        // This is the only reference, so nothing is copied.
+                        let reads = Arc::make_mut(&mut reads);
+                        shard.read_for_txn(reads, &claim.ranges, context);
+                        reads.state.highest = reads.state.highest.max(control.newest_lease_end());
+                    });
+                    whole.map_or(ClaimResult::Corrupt, |()| ClaimResult::Reads(reads))
+                }
+            }
+        };
+        self.send(op.core, Message::Claimed { op, result }, fx);
+    }
+
+    /// Lists the keys of `leases` in a local shard, truncating leases that have very many. If
+    /// `claim` has ranges, lists only keys within them. Otherwise, stops after the lease that
+    /// reaches `Limits::lease_batch_keys`.
+    fn keys_of(&self, index: usize, leases: &[LeaseId], claim: &Claim) -> Vec<Vec<Bytes>> {
+        let ranges = &claim.ranges;
+        let held = |key: &[u8]| ranges.is_empty() || ranges.iter().any(|r| r.contains(key));
+        let end = ranges.last().and_then(|last| last.end.as_deref());
+        let is_before_end = |key: &&[u8]| end.is_none_or(|end| *key < end);
+        let attached = self.lanes[index].shard.attached();
+        let (mut count, mut found) = (0, Vec::new());
+        for &lease in leases {
+            if count >= self.limits.lease_batch_keys && ranges.is_empty() {
+                break;
+            }
+            // Other keys belong to claims that are not granted yet, so they can still be deleted or
+            // attached to another lease.
+            let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
+            let keys_max = lease_end::first_keys(keys(), &self.limits).unwrap_or(usize::MAX);
+            let keys: Vec<Bytes> = keys().take(keys_max).map(Bytes::copy_from_slice).collect();
+            count += keys.len();
+            found.push(keys);
+        }
+        found
+    }
+
+    /// Releases an operation's latches on a local shard, then resumes the writes and claims that
+    /// were waiting for them.
+    pub fn release_latches(&mut self, op: ClaimId, lane: LaneId, fx: &mut Effects) {
+        let index = self.lane_index(lane);
+        self.lanes[index].latches.release(op);
+        while let Some((_, waiting)) = self.lanes[index].latches.next_granted() {
+            match waiting {
+                Waiting::Ask(origin, request) => {
+                    // Its keys may have moved to another shard meanwhile, and may even be moving
+                    // back.
+                    let ranges = ranges_of(&request);
+                    let here = self.keep_if_here(index, origin, request, &ranges, fx);
+                    if let Some(request) = here {
+                        self.evaluate(index, origin, request, fx);
+                    }
+                }
+                Waiting::Claim(op, claim, want) => self.grant(op, lane, &claim, want, fx),
+            }
+        }
+    }
+
+    /// Applies an operation's record to a local shard.
+    pub fn install(&mut self, lane: LaneId, record: &Installing) {
+        let index = self.lane_index(lane);
+        self.lanes[index].shard.install(record.at, record.part, &record.writes, &mut self.outgoing);
+        if let Some(lease) = record.ends {
+            self.control.end_lease(lease, record.at);
+        }
+    }
+
+    /// Reports that a local shard has applied an operation's records.
+    pub fn report_installed(&mut self, op: ClaimId) {
+        self.send_after_events(op.core, Message::Installed { op });
+    }
+}

@@ -1,0 +1,236 @@
+//! Cross-shard transactions (R9), and transactions that delete too many keys for one turn (R16);
+//! see [`claims`](super::claims) and [`reads`](cored_store::txn::reads).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use cored_store::txn::reads::TxnReads;
+use cored_store::txn::{self, Footprint};
+use cored_store::types::LaneId;
+use cored_store::types::set::KeySet;
+
+use super::claims::{ClaimStep, Claims};
+use super::{ClaimResult, Message, Want};
+use crate::engine::requests::writes::{as_txn, delete_reply};
+use crate::engine::{Core, Effects, Origin};
+use crate::request::{Answer, Error, Reply, Request};
+use crate::route::{Claim, ClaimId};
+
+/// The transactions that this core directs.
+#[derive(Default)]
+pub struct CrossShardTransactions {
+    running: BTreeMap<ClaimId, CrossShardTransaction>,
+    /// Transactions for which a shard has more keys to list. One of them advances per turn.
+    listing: VecDeque<ClaimId>,
+    /// Transactions whose records are logged but not yet applied.
+    logged: BTreeSet<ClaimId>,
+}
+
+struct CrossShardTransaction {
+    claims: Claims,
+    /// The claims, with their lanes, in ascending key order.
+    parts: Vec<(LaneId, Claim)>,
+    /// The parts still to be queried. A first pass evaluates the compares, and a second one reads
+    /// the rows.
+    left: std::vec::IntoIter<(LaneId, Claim)>,
+    /// The most recently queried lane.
+    asked: LaneId,
+    origin: Origin,
+    /// The original request, for restarting the transaction if keys have moved.
+    request: Request,
+    /// What the shards have read so far. Handed to each shard while it is being queried.
+    reads: Arc<TxnReads>,
+}
+
+impl CrossShardTransaction {
+    fn ask(&mut self, core: &mut Core, lane: LaneId, claim: Claim, fx: &mut Effects) {
+        let want = Want::Reads(std::mem::take(&mut self.reads));
+        self.asked = lane;
+        self.claims.add(vec![ClaimStep { lane, claim, want }]);
+        self.claims.claim_next(core, fx);
+    }
+}
+
+impl CrossShardTransactions {
+    pub fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// Drops all transactions when the epoch ends.
+    pub fn leave(&mut self) {
+        *self = CrossShardTransactions::default();
+    }
+
+    /// Starts a transaction, or forwards it if the range map says that another core's lane must log
+    /// it.
+    pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
+        // Imports take no latches, so this transaction would have read stale keys if the last
+        // import arrived before it was evaluated.
+        if core.control.alarms.follows()
+            && let Some(error) = core.control.alarms.refuse(&request)
+        {
+            return core.respond(origin, Err(error), fx);
+        }
+        let txn = match &request {
+            Request::Txn(txn) => txn.clone(),
+            Request::DeleteRange(delete) => as_txn(delete.clone()),
+            other => unreachable!("{other:?} does not write to several shards"),
+        };
+        let footprint = Footprint::of(&txn);
+        let parts = parts_of(core, &footprint);
+        let lowest = parts.iter().map(|(lane, _)| *lane).min().unwrap_or(LaneId(0));
+        let to = core.core_of(lowest);
+        if to != core.id {
+            // Ranges have moved since this core was chosen.
+            return core.post(to, Message::CrossShard { origin, request }, fx);
+        }
+        let claims = Claims::new(core, Vec::new());
+        let op = claims.op;
+        let left = parts.clone().into_iter();
+        let reads = Arc::new(TxnReads::new(txn, footprint, core.limits));
+        let asked = lowest;
+        let running = CrossShardTransaction { claims, parts, left, asked, origin, request, reads };
+        self.running.insert(op, running);
+        self.query_next(core, op, fx);
+    }
+
+    /// Handles a shard's reply to a claim.
+    pub fn claimed(&mut self, core: &mut Core, op: ClaimId, result: ClaimResult, fx: &mut Effects) {
+        let running = self.running.get_mut(&op).expect("a running operation");
+        match result {
+            ClaimResult::Reads(reads) => {
+                if let Some(refusal) = reads.refusal() {
+                    return self.refuse(core, op, refusal.into(), fx);
+                }
+                running.reads = reads;
+                if running.reads.has_unlisted() {
+                    self.listing.push_back(op);
+                    return core.want_turn();
+                }
+            }
+            ClaimResult::WrongOwner(version) => {
+                // Keys have moved. Restart with this range map or a newer one.
+                let (origin, request) = self.end(core, op, fx);
+                return core.when_map(version, Message::CrossShard { origin, request });
+            }
+            ClaimResult::Corrupt => return self.refuse(core, op, Error::Corrupt, fx),
+            ClaimResult::Latches | ClaimResult::Keys(_) => {
+                unreachable!("a transaction reads rows")
+            }
+        }
+        self.query_next(core, op, fx);
+    }
+
+    /// Advances large deletions by one step.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        if let Some(op) = self.listing.pop_front() {
+            let running = self.running.get_mut(&op).expect("a running operation");
+            // The keys are already latched.
+            running.ask(core, running.asked, Claim::default(), fx);
+            core.want_turn_if(!self.listing.is_empty());
+        }
+        let is_applied = |op: &ClaimId| {
+            self.running.get_mut(op).expect("a running operation").claims.proceed(core, fx)
+        };
+        for op in self.logged.extract_if(.., is_applied).collect::<Vec<_>>() {
+            self.end(core, op, fx);
+        }
+    }
+
+    /// Counts a shard that has applied a transaction's record, and finishes the transaction after
+    /// the last one.
+    pub fn installed(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+        let running = self.running.get_mut(&op).expect("a running operation");
+        if running.claims.installed(core) {
+            self.end(core, op, fx);
+        }
+    }
+
+    /// Issues the next claim, which also fetches what the transaction reads in that shard. Executes
+    /// the transaction once no shard remains.
+    fn query_next(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+        let running = self.running.get_mut(&op).expect("a running operation");
+        if running.left.as_slice().is_empty() && Arc::make_mut(&mut running.reads).choose_branches()
+        {
+            running.left = running.parts.clone().into_iter();
+        }
+        let Some((lane, claim)) = running.left.next() else {
+            return self.execute(core, op, fx);
+        };
+        running.ask(core, lane, claim, fx);
+    }
+
+    /// Removes a transaction, releases its latches, and returns its request.
+    fn end(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) -> (Origin, Request) {
+        let ended = self.running.remove(&op).expect("a running operation");
+        self.logged.remove(&op);
+        ended.claims.release(core, fx);
+        (ended.origin, ended.request)
+    }
+
+    /// Fails a transaction before it is evaluated.
+    fn refuse(&mut self, core: &mut Core, op: ClaimId, error: Error, fx: &mut Effects) {
+        let (origin, _) = self.end(core, op, fx);
+        core.respond(origin, Err(error), fx);
+    }
+
+    /// Evaluates a transaction whose keys are latched and read in all shards, and logs its writes.
+    fn execute(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+        let running = self.running.get_mut(&op).expect("a running operation");
+        let CrossShardTransaction { claims, origin, request, reads, .. } = running;
+        let (origin, is_delete) = (*origin, matches!(request, Request::DeleteRange(_)));
+        let lane = claims.lowest_lane();
+        let lane_index = core.lane_index(lane);
+        let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish();
+        let seen = state.highest.max(state.current);
+        let wrap = |reply: Reply| if is_delete { delete_reply(reply) } else { reply };
+        if !core.lanes[lane_index].proposals.accept_writes() {
+            return self.refuse(core, op, Error::TooManyRequests, fx);
+        }
+        let admitted = core.control.auth.admit(origin.id.permit);
+        let refused = core.control.alarms.refuse(request).or(admitted.err().map(Error::from));
+        let checked = match refused {
+            Some(error) => Err(error),
+            None => txn::check(&state, &txn, &plan).map_err(Error::from),
+        };
+        if let Err(error) = checked {
+            self.end(core, op, fx);
+            return core.respond_at(seen, origin, Err(error));
+        }
+        let order = &core.order;
+        let mut take = || order.take(lane);
+        let mut executed = txn::execute(&mut state, &txn, &plan, &mut take);
+        let Some(revision) = executed.revision else {
+            txn::fill_headers(&mut executed.response, seen);
+            let reply = wrap(Reply::Txn(executed.response));
+            self.end(core, op, fx);
+            return core.respond_at(seen, origin, Ok(Answer { revision: seen, reply }));
+        };
+        txn::fill_headers(&mut executed.response, revision.prev());
+        let reply = wrap(Reply::Txn(executed.response));
+        core.respond_at(revision, origin, Ok(Answer { revision, reply }));
+        claims.log(core, lane, vec![(revision, state.writes)], fx);
+        self.logged.insert(op);
+    }
+}
+
+/// Splits a footprint into non-overlapping claims in ascending key order, each with its lane.
+/// Consecutive ranges in one lane share a claim. The first claim also covers the leases.
+fn parts_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
+    let past = footprint.past.iter().map(|(range, _)| range);
+    let mut keys = KeySet::default();
+    footprint.ranges.iter().chain(past).for_each(|range| keys.add(range.clone()));
+    let mut parts: Vec<(LaneId, Claim)> = Vec::new();
+    for range in keys.ranges() {
+        for (piece, lane) in core.control.map.pieces(&range) {
+            match parts.last_mut() {
+                Some((last, claim)) if *last == lane => claim.ranges.push(piece),
+                _ => parts.push((lane, Claim { ranges: vec![piece], ..Claim::default() })),
+            }
+        }
+    }
+    if let Some((_, first)) = parts.first_mut() {
+        first.binds.clone_from(&footprint.leases);
+    }
+    parts
+}

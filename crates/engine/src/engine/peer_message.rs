@@ -1,0 +1,226 @@
+//! Messages between members. They can be lost, delayed or duplicated, except that forwarded
+//! requests and their responses are never duplicated.
+
+mod impossible;
+
+use std::sync::Arc;
+
+pub use impossible::Impossible;
+
+use cored_store::auth::Login;
+use cored_store::mvcc::VERSION_BYTES;
+use cored_store::redo::{Configuration, Reader, Seen};
+use cored_store::types::{CoreId, LaneId, Revision};
+
+use super::lanes::state::LaneState;
+use super::message::Message;
+use super::turn::Effects;
+use super::{Engine, checkpoint, epoch, members};
+use crate::lane::{Committed, Cut, RaftMessage};
+use crate::request::{Answer, Error, Request, RequestId};
+
+#[derive(Clone, Debug)]
+pub enum PeerMessage {
+    Raft(LaneId, RaftMessage),
+    /// The sender has won lane 0 in `term`, and requests the entries that it is missing in another
+    /// lane (R4).
+    AskEntries {
+        lane: LaneId,
+        term: u64,
+        /// The sender's commit index.
+        commit: u64,
+        /// The sender's last entry.
+        last: Cut,
+    },
+    /// The response to [`PeerMessage::AskEntries`].
+    SendEntries {
+        lane: LaneId,
+        /// The term from the request.
+        term: u64,
+        /// The entry that precedes `entries`.
+        previous: Cut,
+        /// The sender's entries after it; empty if the receiver is missing none.
+        entries: Vec<Committed>,
+        /// The sender's last entry.
+        last: Cut,
+    },
+    /// The cluster membership. If the receiver is not in it, it was removed.
+    Members(Arc<Configuration>),
+    /// The receiver needs entries that the sender has only in its latest checkpoint (R14).
+    NeedsCheckpoint {
+        lane: LaneId,
+        /// The sender has the entries after this index in memory.
+        kept: u64,
+    },
+    /// From the leader: followers may apply everything up to this frontier (R8).
+    Frontier(Frontier),
+    /// A client request that only the leader can serve.
+    Forward {
+        asker: Asker,
+        request: Request,
+    },
+    /// The response to [`PeerMessage::Forward`].
+    Answered {
+        asker: Asker,
+        answer: Result<Answer, Error>,
+    },
+    /// Whether the sender's disk is full. Sent to the leader periodically.
+    Disk {
+        is_full: bool,
+    },
+    /// A simple token issued by the sender. Handled outside the engine.
+    Login(Login),
+    /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. Both
+    /// are handled outside the engine.
+    Ping(u64),
+    Pong(u64),
+}
+
+impl PeerMessage {
+    /// The total size of the log entries in the message.
+    pub(super) fn entry_bytes(&self) -> usize {
+        self.sum_of_entries(<[u8]>::len)
+    }
+
+    /// The approximate memory that the entries' versions need once applied. O(size of the entries).
+    pub(super) fn version_bytes(&self) -> usize {
+        self.sum_of_entries(|data| {
+            let (mut reader, mut versions) = (Reader::new(data), 0);
+            while let Ok(Some(seen)) = reader.record() {
+                if let Seen::Write { writes, .. } | Seen::Revoke { writes, .. } = seen {
+                    versions += writes.count();
+                }
+            }
+            data.len() + versions * VERSION_BYTES
+        })
+    }
+
+    fn sum_of_entries(&self, of: impl Fn(&[u8]) -> usize) -> usize {
+        match self {
+            PeerMessage::Raft(_, message) => message.entries.iter().map(|it| of(&it.data)).sum(),
+            PeerMessage::SendEntries { entries, .. } => entries.iter().map(|it| of(&it.data)).sum(),
+            _ => 0,
+        }
+    }
+}
+
+/// This member must copy another member's latest checkpoint, because it needs entries that the
+/// other has only there (R14).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NeedsCheckpoint {
+    /// The member to copy from.
+    pub member: u64,
+    pub lane: LaneId,
+    /// The latest entry that the other member has only in its checkpoint.
+    pub kept: u64,
+}
+
+/// Identifies a request sent to another member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Asker {
+    /// Changes on every restart, so that responses to requests from an earlier run are ignored.
+    pub session: u64,
+    pub core: CoreId,
+    pub id: RequestId,
+}
+
+/// How far followers may apply entries (R8). Everything up to `at` is committed and contained in
+/// the entries up to `commits`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Frontier {
+    /// The sender's epoch.
+    pub epoch: u64,
+    pub at: Revision,
+    /// A committed index for each lane.
+    pub commits: Arc<[u64]>,
+    /// For each lane, the index that every member has replicated.
+    pub replicated: Arc<[u64]>,
+}
+
+impl Engine {
+    /// Handles a peer message, or forwards it to the core that it is meant for.
+    pub(super) fn peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
+        let core = &mut self.core;
+        let to = match &message {
+            PeerMessage::Raft(lane, _)
+            | PeerMessage::AskEntries { lane, .. }
+            | PeerMessage::SendEntries { lane, .. }
+            | PeerMessage::NeedsCheckpoint { lane, .. } => core.core_of(*lane),
+            PeerMessage::Answered { asker, .. } if asker.core.0 >= core.core_count => return,
+            PeerMessage::Answered { asker, .. } => asker.core,
+            PeerMessage::Members(_) | PeerMessage::Disk { .. } => CoreId(0),
+            PeerMessage::Frontier(_) | PeerMessage::Forward { .. } => core.id,
+            PeerMessage::Login(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => return,
+        };
+        if to != core.id {
+            return core.post(to, Message::Peer { from, message: Box::new(message) }, fx);
+        }
+        self.log.tell_if_removed(core, from, fx);
+        match message {
+            PeerMessage::Login(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
+            PeerMessage::Members(theirs) => members::changes::receive_members(core, &theirs, fx),
+            PeerMessage::Disk { is_full } => {
+                self.coordinate(|it, core| it.disk_told(core, from, is_full, fx));
+            }
+            PeerMessage::Raft(..)
+                if self.log.refuses(core, &message)
+                    || self.backpressure.refuses(core, &message) => {}
+            PeerMessage::Raft(lane, message) => {
+                if let (LaneId(0), Some(coordinator)) = (lane, &mut self.coordinator) {
+                    coordinator.replacement.raft_message(core, &message);
+                }
+                if let Err(contradiction) = core.lane(lane).group.step(message) {
+                    fx.contradiction = Some(contradiction);
+                }
+                core.want_turn();
+            }
+            PeerMessage::AskEntries { lane, term, commit, last } => {
+                let limits = core.limits;
+                fx.peers.push((
+                    from,
+                    epoch::lane_election::entries_for(
+                        &core.lane(lane).group,
+                        term,
+                        commit,
+                        last,
+                        limits,
+                    ),
+                ));
+            }
+            PeerMessage::SendEntries { lane, term, previous, entries, last } => {
+                let LaneState { election, group, .. } = core.lane(lane);
+                election.receive_entries(group, (from, term), previous, entries, last);
+                core.want_turn();
+            }
+            PeerMessage::NeedsCheckpoint { lane, kept } => {
+                checkpoint::steps::check_need(core, from, lane, kept, fx);
+            }
+            PeerMessage::Frontier(frontier) => {
+                let by = Some(from);
+                core.send_to_all(
+                    || epoch::Message::Frontier { by, frontier: frontier.clone() },
+                    fx,
+                );
+            }
+            PeerMessage::Forward { asker, request } => {
+                let accepted = self.forwarding.receive_request(core, from, asker, &request, fx);
+                if let Some(id) = accepted {
+                    self.request(id, request, fx);
+                }
+            }
+            PeerMessage::Answered { asker, answer } => {
+                if let Some(id) = self.forwarding.receive_answer(core, asker, answer, fx) {
+                    self.restart(id, fx);
+                }
+            }
+        }
+    }
+
+    /// Handles a member that has exited or is unreachable.
+    pub(super) fn peer_gone(&mut self, member: u64, fx: &mut Effects) {
+        self.forwarding.member_gone(&mut self.core, member, fx);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.replacement.member_gone(&mut self.core, member);
+        }
+    }
+}

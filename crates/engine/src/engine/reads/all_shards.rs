@@ -1,0 +1,292 @@
+//! Operations over all shards, run by the coordinator.
+//!
+//! While a range is moving, some of its keys are in no shard, so these operations and range moves
+//! are mutually exclusive; see [`Coordinator`](crate::engine::coordinator::Coordinator).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_store::mvcc::{Digest, Position};
+use cored_store::txn::Refusal;
+use cored_store::types::{CoreId, LeaseId, Revision};
+
+use super::Message;
+use super::queries::{LeasedSearch, ShardsQuery, ShardsReply};
+use crate::engine::{Core, Effects, Origin};
+use crate::request::{Answer, Error, Import, Reply};
+
+/// An operation over all shards. It may have to wait for a move to finish.
+#[derive(Debug)]
+pub enum ShardsOperation {
+    /// Revoke the queued leases.
+    EndLeases,
+    /// Import revisions from the source cluster.
+    Import { import: Box<Import>, origin: Origin },
+    /// Return a lease's remaining TTL and its keys.
+    KeysOf { lease: LeaseId, granted_s: i64, ttl_s: i64, origin: Origin },
+    /// Check whether any of the leases has a forbidden key.
+    Search { search: Arc<LeasedSearch>, origin: Origin },
+    /// Compute the digest at revision `at`. `kept_at` equals `at`, or the compaction revision if no
+    /// key is live at `at`; see [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
+    Hash { at: Revision, kept_at: Revision, origin: Origin },
+}
+
+/// The running and queued operations.
+#[derive(Default)]
+pub struct ShardsOperations {
+    pub running: usize,
+    /// Operations waiting for a move to finish.
+    pub waiting: VecDeque<ShardsOperation>,
+    /// The running read-only operations.
+    reads: BTreeMap<u64, ShardsRead>,
+}
+
+/// A read of all shards in progress.
+struct ShardsRead {
+    operation: ShardsOperation,
+    /// The revision at which the result is exact.
+    at: Revision,
+    missing: u16,
+    keys: Vec<Bytes>,
+    found: bool,
+    records: Vec<(Position, Bytes)>,
+    compacted: Revision,
+    /// For each core, the position before which all its records have arrived.
+    reached: Vec<Position>,
+    digest: Digest,
+    /// Whether any key is live at the digest's revision.
+    live: bool,
+    /// Whether the read hit a corrupt block.
+    corrupt: bool,
+    /// Whether another core has applied a newer compaction. On a follower, it can do so before this
+    /// core does.
+    overtaken: bool,
+}
+
+/// Whether an operation has finished, which may unblock a range move.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OperationProgress {
+    /// The operation is waiting for a shard or the log.
+    Waits,
+    Ended,
+}
+
+impl ShardsOperations {
+    pub fn has_digest(&self) -> bool {
+        self.reads.values().any(|read| matches!(read.operation, ShardsOperation::Hash { .. }))
+    }
+
+    /// Drops queued operations and lease revocations when the epoch ends. Reads continue.
+    pub fn leave(&mut self) {
+        self.waiting.clear();
+        self.running = self.reads.len();
+    }
+
+    /// Returns the digest operation for `revision` (0 means current), or `None` if the client was
+    /// replied to directly.
+    pub fn hash(core: &mut Core, origin: Origin, revision: i64) -> Option<ShardsOperation> {
+        let watermark = core.order.watermark();
+        let compact_revision = core.control.compacted.0;
+        let answer = match revision {
+            0 => return Some(ShardsOperation::Hash { at: watermark, kept_at: watermark, origin }),
+            ..0 => {
+                // There are no versions at negative revisions.
+                let hash = Digest::new().value();
+                Ok(Reply::Hash { hash, compact_revision, hash_revision: revision })
+            }
+            at if at > watermark.0 => Err(Refusal::FutureRevision.into()),
+            at if at < compact_revision => Err(Refusal::Compacted.into()),
+            at => {
+                let at = Revision(at);
+                return Some(ShardsOperation::Hash { at, kept_at: at, origin });
+            }
+        };
+        core.answer_state(origin, answer);
+        None
+    }
+
+    /// Starts a read-only operation.
+    pub fn begin_read(
+        &mut self,
+        core: &mut Core,
+        operation: ShardsOperation,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let watermark = core.order.watermark();
+        let query = match &operation {
+            ShardsOperation::KeysOf { lease, .. } => ShardsQuery::KeysOf(*lease, watermark),
+            ShardsOperation::Search { search, .. } => ShardsQuery::Search(Arc::clone(search)),
+            ShardsOperation::Hash { at, kept_at, origin } => {
+                return self.begin_digest(core, *at, *kept_at, *origin, fx);
+            }
+            ShardsOperation::EndLeases | ShardsOperation::Import { .. } => {
+                unreachable!("not a read-only operation")
+            }
+        };
+        self.ask_all(core, operation, watermark, query, fx);
+        OperationProgress::Waits
+    }
+
+    fn begin_digest(
+        &mut self,
+        core: &mut Core,
+        at: Revision,
+        kept_at: Revision,
+        origin: Origin,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let compacted = core.control.compacted;
+        if at < compacted {
+            // The revision was compacted while the digest was queued.
+            core.answer_state(origin, Err(Error::Refused(Refusal::Compacted)));
+            return OperationProgress::Ended;
+        }
+        let query = ShardsQuery::Records { at, kept_at, compacted };
+        self.ask_all(core, ShardsOperation::Hash { at, kept_at, origin }, at, query, fx);
+        OperationProgress::Waits
+    }
+
+    fn ask_all(
+        &mut self,
+        core: &mut Core,
+        operation: ShardsOperation,
+        at: Revision,
+        query: ShardsQuery,
+        fx: &mut Effects,
+    ) {
+        let op = core.new_operation();
+        let read = ShardsRead {
+            operation,
+            at,
+            missing: core.core_count,
+            keys: Vec::new(),
+            found: false,
+            records: Vec::new(),
+            compacted: core.control.compacted,
+            reached: vec![(Revision::ZERO, 0); usize::from(core.core_count)],
+            digest: Digest::new(),
+            live: false,
+            corrupt: false,
+            overtaken: false,
+        };
+        self.reads.insert(op, read);
+        core.send_to_all(|| Message::AskAll { op, query: query.clone() }, fx);
+    }
+
+    /// Handles one core's reply.
+    pub fn receive(
+        &mut self,
+        core: &mut Core,
+        from: CoreId,
+        op: u64,
+        found: ShardsReply,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let read = self.reads.get_mut(&op).expect("a read in progress");
+        read.missing -= 1;
+        match found {
+            ShardsReply::Keys(mut keys) => read.keys.append(&mut keys),
+            ShardsReply::Found(found) => read.found |= found,
+            ShardsReply::Records { mut records, next, live } => {
+                read.records.append(&mut records);
+                read.live |= live;
+                read.reached[usize::from(from.0)] = next;
+            }
+            ShardsReply::Corrupt => read.corrupt = true,
+            ShardsReply::Compacted => read.overtaken = true,
+            ShardsReply::Stats(_) => unreachable!("`ShardedReads` handles them"),
+        }
+        if read.missing > 0 {
+            return OperationProgress::Waits;
+        }
+        match read.operation {
+            ShardsOperation::Hash { at, kept_at, origin } => {
+                self.continue_digest(core, op, at, kept_at, origin, fx)
+            }
+            _ => self.end_read(core, op, fx),
+        }
+    }
+
+    /// Continues the digest or responds to the client, once all queried cores have replied.
+    fn continue_digest(
+        &mut self,
+        core: &mut Core,
+        op: u64,
+        at: Revision,
+        kept_at: Revision,
+        origin: Origin,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let read = self.reads.get_mut(&op).expect("a read in progress");
+        // A core that knows of a compaction may remove versions that the digest needs.
+        let overtaken = read.overtaken || core.control.compacted > read.compacted;
+        if read.corrupt || overtaken {
+            let corrupt = read.corrupt;
+            self.reads.remove(&op);
+            core.send_to_all(|| Message::AskAll { op, query: ShardsQuery::Forget }, fx);
+            if !corrupt {
+                return self.begin_digest(core, at, at, origin, fx);
+            }
+            core.respond(origin, Err(Error::Corrupt), fx);
+            return OperationProgress::Ended;
+        }
+        let next = read.reached.iter().copied().min().expect("there is a core");
+        read.records.sort_unstable_by_key(|(position, _)| *position);
+        let complete = read.records.partition_point(|(position, _)| *position < next);
+        for (_, bytes) in read.records.drain(..complete) {
+            read.digest.add(&bytes);
+        }
+        let compacted = read.compacted;
+        if next.0 <= at {
+            // Query only the cores that are furthest behind, so that the others' records do not
+            // pile up here.
+            let behind = (0..).map(CoreId).zip(&read.reached).filter(|(_, it)| **it == next);
+            let behind: Vec<CoreId> = behind.map(|(core, _)| core).collect();
+            read.missing = behind.len() as u16;
+            for to in behind {
+                let query = ShardsQuery::Records { at, kept_at, compacted };
+                core.send(to, Message::AskAll { op, query }, fx);
+            }
+            return OperationProgress::Waits;
+        }
+        if !read.live && kept_at == at && (Revision::FIRST..at).contains(&compacted) {
+            self.reads.remove(&op);
+            return self.begin_digest(core, at, compacted, origin, fx);
+        }
+        let (hash, compact_revision) = (read.digest.value(), compacted.0);
+        self.reads.remove(&op);
+        let reply = Reply::Hash { hash, compact_revision, hash_revision: at.0 };
+        // As in etcd, the header carries the current revision and the body the digest's.
+        let revision = core.order.watermark();
+        core.respond(origin, Ok(Answer { revision, reply }), fx);
+        OperationProgress::Ended
+    }
+
+    /// Responds to the client, once all cores have replied.
+    fn end_read(&mut self, core: &mut Core, op: u64, fx: &mut Effects) -> OperationProgress {
+        let mut read = self.reads.remove(&op).expect("a read in progress");
+        match read.operation {
+            ShardsOperation::KeysOf { .. } if core.control.compacted > read.at => {
+                // The keys at that revision may be incomplete, so reread them at a newer one.
+                return self.begin_read(core, read.operation, fx);
+            }
+            ShardsOperation::KeysOf { granted_s, ttl_s, origin, .. } => {
+                read.keys.sort_unstable();
+                let reply = Reply::TimeToLive { ttl_s, granted_s, keys: read.keys };
+                core.respond(origin, Ok(Answer { revision: read.at, reply }), fx);
+            }
+            ShardsOperation::Search { search, origin } => {
+                let refusal = search.forbidden.why;
+                let answer = if read.found { Err(refusal.into()) } else { Ok(Reply::Done) };
+                core.answer_state(origin, answer);
+            }
+            ShardsOperation::Hash { .. }
+            | ShardsOperation::EndLeases
+            | ShardsOperation::Import { .. } => {
+                unreachable!("these finish elsewhere")
+            }
+        }
+        OperationProgress::Ended
+    }
+}

@@ -1,0 +1,101 @@
+//! Merges the partial results of several shards.
+
+use bytes::{Buf, BytesMut};
+use cored_proto::etcdserverpb as pb;
+use cored_store::mvcc::Position;
+use cored_store::txn;
+use cored_store::types::Revision;
+use cored_store::watch::Event;
+use prost::Message as _;
+
+use super::ShardReadReply;
+use crate::request::RangeReply;
+use crate::shard::{HistoryReply, Rows, encode_kvs};
+
+/// The merged result of a watcher's read.
+pub enum WatcherRead {
+    /// The next part of the history, which is complete before the given position.
+    History(Vec<Event>, Position),
+    /// The watcher is registered with all shards in its range. Contains the events from before
+    /// that.
+    Registered(Vec<Event>),
+    /// The watcher was not registered, because the existing events do not fit in one reply.
+    TooFar,
+    /// The watcher's next revision is compacted. Contains the compaction revision.
+    Compacted(Revision),
+    /// The history that the watcher needs is in a corrupt block.
+    Corrupt,
+}
+
+/// Merges the shards' histories. The result is complete up to the earliest position that any part
+/// reached.
+pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead {
+    let (mut events, mut next, mut too_far) = (Vec::new(), (Revision::MAX, 0), false);
+    for part in parts {
+        match part {
+            ShardReadReply::History(HistoryReply { events: mut more, next: until }) => {
+                events.append(&mut more);
+                next = next.min(until);
+            }
+            ShardReadReply::TooFar => too_far = true,
+            ShardReadReply::Compacted(at) => return WatcherRead::Compacted(at),
+            ShardReadReply::Corrupt => return WatcherRead::Corrupt,
+            ShardReadReply::Rows(_) | ShardReadReply::WrongOwner(_) => {
+                unreachable!("not a history reply")
+            }
+        }
+    }
+    if too_far {
+        return WatcherRead::TooFar;
+    }
+    events.sort_by_key(|event: &Event| (event.revision, event.sub));
+    WatcherRead::History(events, next)
+}
+
+/// Joins the shards' rows, which must be in key order, into one reply.
+pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>) -> RangeReply {
+    let count = parts.iter().map(|rows| rows.count).sum();
+    if request.count_only {
+        return RangeReply { count, ..RangeReply::default() };
+    }
+    if txn::is_arranged(request) {
+        let mut response = pb::RangeResponse::default();
+        for rows in parts {
+            // Encoded `kvs` fields are a valid `RangeResponse` without other fields.
+            response.merge(rows.kvs.freeze()).expect("encoded by a shard of this member");
+        }
+        txn::arrange(request, &mut response);
+        let mut kvs = BytesMut::new();
+        encode_kvs(&response.kvs, &mut kvs);
+        return RangeReply { kvs, more: response.more, count };
+    }
+    let limit = usize::try_from(request.limit).unwrap_or(0);
+    let mut reply = RangeReply { count, ..RangeReply::default() };
+    let mut left = if limit == 0 { usize::MAX } else { limit };
+    for rows in &mut parts {
+        if rows.rows > left {
+            let bytes = first_fields(&rows.kvs, left);
+            rows.kvs.truncate(bytes);
+            rows.rows = left;
+        }
+        left -= rows.rows;
+        if reply.kvs.is_empty() {
+            reply.kvs = std::mem::take(&mut rows.kvs);
+        } else {
+            reply.kvs.extend_from_slice(&rows.kvs);
+        }
+    }
+    reply.more = limit > 0 && count > limit as i64;
+    reply
+}
+
+/// The length in bytes of the first `count` length-delimited fields.
+fn first_fields(fields: &[u8], count: usize) -> usize {
+    let mut rest = fields;
+    for _ in 0..count {
+        rest.advance(1);
+        let len = prost::decode_length_delimiter(&mut rest).expect("encoded by a shard");
+        rest.advance(len);
+    }
+    fields.len() - rest.len()
+}

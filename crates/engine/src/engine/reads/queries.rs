@@ -1,0 +1,177 @@
+//! Serves the queries from [`all_shards`](super::all_shards) on each core's shards.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_store::auth::Forbidden;
+use cored_store::mvcc::{HashWalk, Position};
+use cored_store::types::{CoreId, LeaseId, Revision};
+
+use super::Message;
+use crate::engine::reports::stats::CoreStats;
+use crate::engine::{Core, Effects};
+
+/// A query to all shards.
+#[derive(Clone, Debug)]
+pub enum ShardsQuery {
+    /// List the keys that a lease had at a revision.
+    KeysOf(LeaseId, Revision),
+    /// Check whether any of the leases has a forbidden key.
+    Search(Arc<LeasedSearch>),
+    /// Return the next records of the digest at revision `at`.
+    Records {
+        at: Revision,
+        /// Selects which versions up to `compacted` are included; see `HashWalk::new`.
+        kept_at: Revision,
+        /// The revision of the last compaction.
+        compacted: Revision,
+    },
+    /// Cancel the digest and discard its progress. Has no reply.
+    Forget,
+    /// Return sizes, counters and Raft indexes.
+    Stats,
+}
+
+/// A search for forbidden keys attached to leases.
+#[derive(Debug)]
+pub struct LeasedSearch {
+    /// `None` searches all leases.
+    pub leases: Option<Vec<LeaseId>>,
+    pub forbidden: Arc<Forbidden>,
+}
+
+/// A core's reply to a [`ShardsQuery`], covering all its shards.
+#[derive(Debug)]
+pub enum ShardsReply {
+    Keys(Vec<Bytes>),
+    /// Whether the search found a key.
+    Found(bool),
+    /// The next records of a digest.
+    Records {
+        /// Each record's position and bytes.
+        records: Vec<((Revision, u32), Bytes)>,
+        /// The records are complete before this position.
+        next: Position,
+        /// Whether any key is live at the digest's revision.
+        live: bool,
+    },
+    /// The read hit a corrupt checkpoint block.
+    Corrupt,
+    /// The core has applied a newer compaction than the one in the query.
+    Compacted,
+    Stats(CoreStats),
+}
+
+/// This core's share of the digests in progress.
+#[derive(Default)]
+pub struct ShardsQueries {
+    /// Each local shard's progress, by the coordinator's operation ID.
+    digests: BTreeMap<u64, Vec<HashWalk>>,
+    /// Queued digest queries in arrival order, each with its sender and operation ID.
+    waiting: VecDeque<(CoreId, u64, ShardsQuery)>,
+}
+
+impl ShardsQueries {
+    /// Replies to a query, or queues it if it is for digest records.
+    pub fn receive(
+        &mut self,
+        core: &mut Core,
+        from: CoreId,
+        op: u64,
+        query: ShardsQuery,
+        fx: &mut Effects,
+    ) {
+        if let ShardsQuery::Records { .. } = query {
+            self.waiting.push_back((from, op, query));
+            core.want_turn();
+        } else {
+            self.answer(core, from, op, query, fx);
+        }
+    }
+
+    /// Serves one queued digest query. Only one per turn, because clients may request many digests
+    /// of large stores.
+    pub fn process_next(&mut self, core: &mut Core, fx: &mut Effects) {
+        if let Some((from, op, query)) = self.waiting.pop_front() {
+            self.answer(core, from, op, query, fx);
+            core.want_turn_if(!self.waiting.is_empty());
+        }
+    }
+
+    /// Called when the shards have switched to a new checkpoint.
+    pub fn base_changed(&mut self) {
+        self.digests.values_mut().flatten().for_each(HashWalk::base_changed);
+    }
+
+    fn answer(
+        &mut self,
+        core: &mut Core,
+        from: CoreId,
+        op: u64,
+        query: ShardsQuery,
+        fx: &mut Effects,
+    ) {
+        let found = match query {
+            ShardsQuery::Forget => return drop(self.digests.remove(&op)),
+            ShardsQuery::Stats => unreachable!("the engine handles this"),
+            ShardsQuery::KeysOf(lease, at) => {
+                let keys = core.lanes.iter().flat_map(|state| state.shard.keys_of_at(lease, at));
+                ShardsReply::Keys(keys.collect())
+            }
+            ShardsQuery::Search(search) => {
+                let LeasedSearch { leases, forbidden } = &*search;
+                let mut ranges = forbidden.ranges.iter();
+                ShardsReply::Found(ranges.any(|range| {
+                    core.lanes.iter().any(|state| state.shard.holds(leases.as_deref(), range))
+                }))
+            }
+            ShardsQuery::Records { at, kept_at, compacted } => {
+                self.next_records(core, op, at, kept_at, compacted)
+            }
+        };
+        core.send(from, Message::All { op, found }, fx);
+    }
+
+    /// Returns the next digest records, reading only from the local shards that are furthest
+    /// behind.
+    fn next_records(
+        &mut self,
+        core: &mut Core,
+        op: u64,
+        at: Revision,
+        kept_at: Revision,
+        compacted: Revision,
+    ) -> ShardsReply {
+        if core.control.compacted > compacted {
+            return ShardsReply::Compacted;
+        }
+        let begin = || core.lanes.iter().map(|_| HashWalk::new(at, kept_at, compacted)).collect();
+        let mut walks: Vec<HashWalk> = self.digests.remove(&op).unwrap_or_else(begin);
+        let end = (at.next(), 0);
+        let reached = |walks: &[HashWalk]| walks.iter().map(HashWalk::next).min().unwrap_or(end);
+        let before = reached(&walks);
+        let records = core.unless_corrupt(|core| {
+            let mut records = Vec::new();
+            for (state, walk) in core.lanes.iter().zip(&mut walks) {
+                if walk.next() == before {
+                    let mut each = |position, bytes: &[u8]| {
+                        records.push((position, Bytes::copy_from_slice(bytes)));
+                    };
+                    state.shard.store().hash_records(walk, core.limits.digest_versions, &mut each);
+                }
+            }
+            records
+        });
+        let Some(records) = records else { return ShardsReply::Corrupt };
+        let next = reached(&walks);
+        if next < end {
+            self.digests.insert(op, walks);
+        }
+        // Only needed after a compaction; see `ShardsOperations::continue_digest`.
+        let live = next >= end
+            && (Revision::FIRST..at).contains(&compacted)
+            && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));
+        ShardsReply::Records { records, next, live }
+    }
+}

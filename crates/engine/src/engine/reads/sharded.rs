@@ -1,0 +1,286 @@
+//! Scatter-gather reads: each shard reads its part at the same revision, and this core merges the
+//! parts. If keys have moved, their part is requested again using the newer range map.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::mvcc::Position;
+use cored_store::txn::Refusal;
+use cored_store::types::{KeyRange, Revision};
+use cored_store::watch::WatcherId;
+
+use super::merging::{WatcherRead, merge_history, merge_rows};
+use super::queries::ShardsQuery;
+use super::{Message, PartRead, ShardRead, ShardReadReply};
+use crate::engine::reports::stats::CoreStats;
+use crate::engine::requests::shard::{pin_long_range, read_revision};
+use crate::engine::{Core, Effects, Origin};
+use crate::order::Pin;
+use crate::request::{Answer, Error, ReadLimits, Reply, RequestId, StatusReply};
+
+/// The reads in progress, by operation ID.
+#[derive(Default)]
+pub struct ShardedReads {
+    reads: BTreeMap<u64, ShardedRead>,
+    statuses: BTreeMap<u64, StatusRequest>,
+}
+
+/// A cross-shard read and the parts received so far.
+struct ShardedRead {
+    purpose: ReadPurpose,
+    read: ShardRead,
+    parts: Vec<(KeyRange, Option<ShardReadReply>)>,
+    missing: usize,
+}
+
+/// A status request, and the sum of the statistics received from the cores so far.
+struct StatusRequest {
+    id: RequestId,
+    stats: CoreStats,
+    missing: u16,
+}
+
+enum ReadPurpose {
+    Range { id: RequestId, request: Arc<pb::RangeRequest>, watermark: Revision, at: Revision },
+    History { watcher: WatcherId },
+    Register { watcher: WatcherId },
+}
+
+/// A result that the caller must pass to the watch hub.
+pub type WatcherResult = Option<(WatcherId, WatcherRead)>;
+
+impl ShardedReads {
+    /// Starts a client's cross-shard range read.
+    pub fn begin_range(
+        &mut self,
+        core: &mut Core,
+        id: RequestId,
+        request: pb::RangeRequest,
+        fx: &mut Effects,
+    ) {
+        let watermark = core.order.watermark();
+        let at = match read_revision(&request, watermark, core.control.compacted) {
+            Ok(at) => at,
+            Err(error) => return core.answer(id, Err(error), fx),
+        };
+        let keys = KeyRange::from_request(&request.key, &request.range_end);
+        let request = Arc::new(request);
+        // The parts form one response, so they share its limits.
+        let parts = core.control.map.pieces(&keys).len().max(1);
+        let ReadLimits { keys: keys_max, bytes } = ReadLimits::RANGE;
+        let limits = ReadLimits { keys: keys_max / parts, bytes: bytes / parts };
+        let read = ShardRead::Range { request: Arc::clone(&request), at, limits };
+        let purpose = ReadPurpose::Range { id, request, watermark, at };
+        let none = self.begin(core, purpose, &keys, read, fx);
+        debug_assert!(none.is_none(), "a range read has no watcher");
+    }
+
+    /// Starts reading a range's history for a watcher.
+    pub fn begin_history(
+        &mut self,
+        core: &mut Core,
+        watcher: WatcherId,
+        range: &KeyRange,
+        (from, previous, max_bytes, pin): (Position, bool, usize, Option<Pin>),
+        fx: &mut Effects,
+    ) -> WatcherResult {
+        let through = core.turn_watermark();
+        let max_bytes = max_bytes / core.control.map.pieces(range).len().max(1);
+        let read = ShardRead::History { from, through, previous, max_bytes, pin };
+        self.begin(core, ReadPurpose::History { watcher }, range, read, fx)
+    }
+
+    /// Registers a watcher with every shard in its range.
+    pub fn begin_register(
+        &mut self,
+        core: &mut Core,
+        watcher: WatcherId,
+        range: &KeyRange,
+        (from, previous, pin): (Revision, bool, Option<Pin>),
+        fx: &mut Effects,
+    ) -> WatcherResult {
+        let read = ShardRead::Register { watcher, from, previous, pin };
+        self.begin(core, ReadPurpose::Register { watcher }, range, read, fx)
+    }
+
+    /// Starts collecting sizes and Raft indexes from all cores.
+    pub fn begin_status(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
+        let op = core.new_operation();
+        let (stats, missing) = (CoreStats::default(), core.core_count);
+        self.statuses.insert(op, StatusRequest { id, stats, missing });
+        core.send_to_all(|| Message::AskAll { op, query: ShardsQuery::Stats }, fx);
+    }
+
+    fn begin(
+        &mut self,
+        core: &mut Core,
+        purpose: ReadPurpose,
+        keys: &KeyRange,
+        read: ShardRead,
+        fx: &mut Effects,
+    ) -> WatcherResult {
+        let op = core.new_operation();
+        let read = ShardedRead { purpose, read, parts: Vec::new(), missing: 0 };
+        self.reads.insert(op, read);
+        self.add_parts(core, op, keys, fx);
+        self.end_if_complete(core, op, fx)
+    }
+
+    /// Requests a part from each shard that owns some of `keys`.
+    fn add_parts(&mut self, core: &mut Core, op: u64, keys: &KeyRange, fx: &mut Effects) {
+        let running = self.reads.get_mut(&op).expect("a running read");
+        let read = running.read.clone();
+        for (range, lane) in core.control.map.pieces(keys) {
+            let part = running.parts.len();
+            running.parts.push((range.clone(), None));
+            running.missing += 1;
+            let part = PartRead { op, part, lane, range, read: read.clone() };
+            core.send(core.core_of(lane), Message::Read(part), fx);
+        }
+    }
+
+    /// Drops client range reads, whose requests fail or are restarted. Watcher reads continue.
+    pub fn leave(&mut self) {
+        self.reads.retain(|_, running| !matches!(running.purpose, ReadPurpose::Range { .. }));
+    }
+
+    /// Removes events above revision `at` from the parts received so far, because they may become
+    /// void.
+    pub fn drop_above(&mut self, at: Revision) {
+        let parts = self.reads.values_mut().flat_map(|running| &mut running.parts);
+        for (_, part) in parts {
+            if let Some(ShardReadReply::History(history)) = part {
+                history.events.retain(|event| event.revision <= at);
+                history.next = history.next.min((at.next(), 0));
+            }
+        }
+    }
+
+    pub fn receive(
+        &mut self,
+        core: &mut Core,
+        op: u64,
+        part: usize,
+        found: ShardReadReply,
+        fx: &mut Effects,
+    ) -> WatcherResult {
+        let running = self.reads.get_mut(&op)?;
+        running.missing -= 1;
+        if let ShardReadReply::WrongOwner(version) = found {
+            let range = running.parts[part].0.clone();
+            if core.control.map.version() >= version {
+                self.add_parts(core, op, &range, fx);
+            } else {
+                // Retry once this core has the newer range map.
+                running.missing += 1;
+                core.when_map(version, Message::ReadReply { op, part, found });
+            }
+        } else {
+            running.parts[part].1 = Some(found);
+        }
+        self.end_if_complete(core, op, fx)
+    }
+
+    /// Finishes a read if all its parts have arrived.
+    fn end_if_complete(&mut self, core: &mut Core, op: u64, fx: &mut Effects) -> WatcherResult {
+        if self.reads.get(&op).is_none_or(|running| running.missing > 0) {
+            return None;
+        }
+        let done = self.reads.remove(&op).expect("just seen");
+        let parts = done.parts.into_iter();
+        let mut parts: Vec<_> =
+            parts.filter_map(|(range, part)| Some((range.start, part?))).collect();
+        parts.sort_by(|a, b| a.0.cmp(&b.0));
+        let parts = parts.into_iter().map(|(_, part)| part);
+        match done.purpose {
+            ReadPurpose::Range { id, request, watermark, at } => {
+                self.end_range(core, id, request, (watermark, at), parts, fx);
+                None
+            }
+            ReadPurpose::History { watcher } => Some((watcher, merge_history(parts))),
+            ReadPurpose::Register { watcher } => {
+                let read = match merge_history(parts) {
+                    WatcherRead::History(events, _) => WatcherRead::Registered(events),
+                    refused => refused,
+                };
+                Some((watcher, read))
+            }
+        }
+    }
+
+    fn end_range(
+        &mut self,
+        core: &mut Core,
+        id: RequestId,
+        request: Arc<pb::RangeRequest>,
+        (watermark, at): (Revision, Revision),
+        parts: impl Iterator<Item = ShardReadReply>,
+        fx: &mut Effects,
+    ) {
+        let mut rows = Vec::new();
+        // `count` is `None` if a part is too large to count its keys. `too_long` is set if any part
+        // is too large to read in one step.
+        let (mut count, mut too_long) = (Some(0), false);
+        for part in parts {
+            match part {
+                ShardReadReply::Rows(part) => {
+                    let more =
+                        part.as_ref().map_or_else(|long| long.count, |rows| Some(rows.count));
+                    count = count.zip(more).map(|(count, more)| count + more);
+                    too_long |= part.is_err();
+                    rows.extend(part);
+                }
+                ShardReadReply::Compacted(_) if request.revision <= 0 => {
+                    // A newer revision was compacted meanwhile. The client wants the current
+                    // revision, so retry at that one.
+                    return self.begin_range(core, id, request.as_ref().clone(), fx);
+                }
+                ShardReadReply::Corrupt => return core.answer(id, Err(Error::Corrupt), fx),
+                _ => return core.answer(id, Err(Refusal::Compacted.into()), fx),
+            }
+        }
+        if let Err(refusal) = core.control.auth.admit(id.permit) {
+            return core.answer(id, Err(refusal.into()), fx);
+        }
+        let answer = if too_long {
+            pin_long_range(core, request, watermark, at, count)
+        } else {
+            let reply = Reply::Range(merge_rows(&request, rows));
+            Ok(Answer { revision: watermark, reply })
+        };
+        core.answer(id, answer, fx);
+    }
+
+    /// Adds one core's statistics, and responds to the client after the last core.
+    pub fn receive_stats(&mut self, core: &mut Core, op: u64, more: CoreStats, fx: &mut Effects) {
+        let Some(StatusRequest { id, stats, missing }) = self.statuses.get_mut(&op) else { return };
+        stats.bytes += more.bytes;
+        stats.bytes_in_use += more.bytes_in_use;
+        stats.raft_index += more.raft_index;
+        stats.raft_applied += more.raft_applied;
+        stats.is_disk_full |= more.is_disk_full;
+        stats.has_newer_formats |= more.has_newer_formats;
+        *missing -= 1;
+        if *missing > 0 {
+            return;
+        }
+        let (id, stats) = (*id, *stats);
+        self.statuses.remove(&op);
+        let status = StatusReply {
+            db_bytes: stats.bytes as i64,
+            db_in_use_bytes: stats.bytes_in_use as i64,
+            raft_term: core.term(),
+            raft_index: stats.raft_index,
+            raft_applied_index: stats.raft_applied,
+            leader: core.order.leader().id().unwrap_or(0),
+            is_disk_full: stats.is_disk_full,
+            has_newer_formats: stats.has_newer_formats,
+            alarms: core.control.alarms.of(0).collect(),
+            members: core.control.known_members(&core.members.configuration).members,
+        };
+        let revision = core.order.watermark();
+        let origin = Origin { core: core.id, id };
+        core.respond(origin, Ok(Answer { revision, reply: Reply::Status(status) }), fx);
+    }
+}

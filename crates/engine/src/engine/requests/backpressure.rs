@@ -1,0 +1,126 @@
+//! Write backpressure. During a checkpoint build, memory and the log keep growing, so writes are
+//! throttled more as either nears its limit, but never stopped. The coordinator sets a per-core
+//! rate in bytes per second, and each core delays the excess. Reads and deletions are never
+//! delayed.
+//!
+//! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
+//! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other
+//! members proceeds without it.
+
+use std::collections::VecDeque;
+
+use crate::control_state::cost_bytes;
+use crate::engine::checkpoint::write_limit::WRITE_BYTES_MIN;
+use crate::engine::{Core, PeerMessage};
+use crate::request::{Request, RequestId};
+
+/// Maximum number of throttled requests started per turn.
+pub const STARTED_MAX: usize = 64;
+
+/// The burst allowance after a pause, as time at the full rate. Longer than the tick interval,
+/// because an idle core only resumes on the next tick.
+const BURST_MS: u64 = 200;
+
+/// A follower always accepts entries up to this size, because a new leader needs them to start its
+/// epoch.
+const ALWAYS_ACCEPTED_BYTES: usize = 1024;
+
+/// Writes up to this size have their own token bucket, so that they do not queue behind large ones.
+const SHORT_BYTES: usize = 4096;
+
+/// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
+/// client requests.
+#[derive(Default)]
+pub struct Backpressure {
+    /// `None` if there is no limit.
+    bytes_per_s: Option<u64>,
+    /// The buckets for small and for large writes.
+    shares: [Share; 2],
+}
+
+/// A token bucket with a queue. If both have waiting requests, each gets half the rate.
+#[derive(Default)]
+struct Share {
+    /// Bytes that may be written now. Negative after a large request.
+    credit: i64,
+    credited_ms: u64,
+    waiting: VecDeque<(RequestId, Request)>,
+}
+
+impl Backpressure {
+    pub fn is_empty(&self) -> bool {
+        self.shares.iter().all(|share| share.waiting.is_empty())
+    }
+
+    /// Sets the limit, which is ignored during shutdown.
+    pub fn limit(&mut self, core: &mut Core, bytes_per_s: Option<u64>) {
+        if self.bytes_per_s.is_none() {
+            for share in &mut self.shares {
+                (share.credit, share.credited_ms) = (0, core.now_ms());
+            }
+        }
+        self.bytes_per_s = bytes_per_s.filter(|_| !core.is_stopping());
+        core.want_turn();
+    }
+
+    /// Drops the throttled requests when the epoch ends. The limit stays.
+    pub fn leave(&mut self) {
+        self.shares.iter_mut().for_each(|share| share.waiting.clear());
+    }
+
+    /// Whether this follower drops the entries in `message`.
+    pub fn refuses(&mut self, core: &Core, message: &PeerMessage) -> bool {
+        let is_used_up = self.bytes_per_s.is_some_and(|left| left <= WRITE_BYTES_MIN);
+        if !is_used_up || core.leads() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
+            return false;
+        }
+        !self.take(message.version_bytes(), core.now_ms())
+    }
+
+    /// Whether a request must wait. If not, its bytes are charged.
+    pub fn holds_back(&mut self, request: &Request, now_ms: u64) -> bool {
+        let bytes = bytes(request);
+        bytes > 0 && (!self.share(bytes).waiting.is_empty() || !self.take(bytes, now_ms))
+    }
+
+    pub fn wait(&mut self, id: RequestId, request: Request) {
+        self.share(bytes(&request)).waiting.push_back((id, request));
+    }
+
+    pub fn next(&mut self, now_ms: u64) -> Option<(RequestId, Request)> {
+        (0..self.shares.len()).find_map(|at| {
+            let bytes = bytes(&self.shares[at].waiting.front()?.1);
+            self.take(bytes, now_ms).then(|| self.shares[at].waiting.pop_front())?
+        })
+    }
+
+    fn share(&mut self, bytes: usize) -> &mut Share {
+        &mut self.shares[usize::from(bytes > SHORT_BYTES)]
+    }
+
+    /// Charges `bytes` and returns true if they can be written now.
+    fn take(&mut self, bytes: usize, now_ms: u64) -> bool {
+        let Some(bytes_per_s) = self.bytes_per_s else { return true };
+        let in_use = self.shares.iter().filter(|share| !share.waiting.is_empty()).count();
+        let bytes_per_s = bytes_per_s / in_use.max(1) as u64;
+        let share = self.share(bytes);
+        let earned = |ms: u64| i64::try_from(bytes_per_s.saturating_mul(ms) / 1000);
+        let earned = |ms| earned(ms).unwrap_or(i64::MAX);
+        let passed_ms = now_ms - share.credited_ms;
+        if earned(passed_ms) > 0 {
+            share.credited_ms = now_ms;
+            let most = earned(BURST_MS).max(1);
+            share.credit = share.credit.saturating_add(earned(passed_ms)).min(most);
+        }
+        let may_write = share.credit > 0;
+        if may_write {
+            share.credit -= bytes as i64;
+        }
+        may_write
+    }
+}
+
+/// The bytes charged for a request; 0 if it is never throttled.
+fn bytes(request: &Request) -> usize {
+    cost_bytes(request).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
+}

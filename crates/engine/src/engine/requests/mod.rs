@@ -1,0 +1,265 @@
+//! The path of a client request on the leader.
+//!
+//! ```text
+//! client's core    which shard owns the keys?     one: Ask ─▶ its core
+//!                                                 several: `reads` or `operations`
+//!                                                 none, it changes control state: Command ─▶ core 0
+//! owner's core     evaluates it, takes a revision, appends the record to its lane
+//! owner's core     waits until W ≥ gate (R1)
+//! owner's core     Answer ─▶ client's core        waits for leadership confirmation (R7), then responds
+//! ```
+//!
+//! If the keys have moved to another shard, the owner's core sends the request back (`WrongOwner`).
+//!
+//! ```text
+//! shard     requests and reads for one shard       writes         evaluates writes
+//! answers   pending replies                        backpressure   throttles writes during a checkpoint build
+//! ```
+
+pub mod answers;
+pub mod backpressure;
+pub mod shard;
+pub mod writes;
+
+use cored_store::auth;
+use cored_store::txn::Footprint;
+use cored_store::types::{CoreId, KeyRange, LaneId};
+
+use crate::control_state::cost_bytes;
+use crate::engine::{Effects, Engine, Origin, operations};
+use crate::request::{Answer, Error, Reply, Request, RequestId};
+use answers::{FollowerRequest, RequestStage, is_forwarded};
+use backpressure::STARTED_MAX;
+
+/// Requests and replies between cores. All are valid only within their epoch.
+#[derive(Debug)]
+pub enum Message {
+    /// A request for the shard of `lane`.
+    Ask { id: RequestId, lane: LaneId, request: Request },
+    /// A request for the coordinator.
+    Command { id: RequestId, request: Request },
+    /// The reply to one of the receiver's requests.
+    Answer { id: RequestId, answer: Result<Answer, Error> },
+    /// Sends a request back because another shard owns the keys as of this range map version.
+    WrongOwner { id: RequestId, request: Request, version: u64 },
+}
+
+pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Effects) {
+    let core = &mut engine.core;
+    match message {
+        Message::Ask { id, lane, request } => {
+            engine.requests.receive(core, Origin { core: from, id }, lane, request, fx);
+        }
+        Message::Command { id, request } => {
+            let origin = Origin { core: from, id };
+            engine.coordinate(|it, core| it.command(core, origin, request, fx));
+        }
+        Message::Answer { id, answer } => core.answer(id, answer, fx),
+        Message::WrongOwner { id, request, version } => {
+            if core.control.map.version() < version {
+                core.when_map(version, Message::WrongOwner { id, request, version });
+            } else {
+                // This is not a new request, so it is not throttled or registered again.
+                engine.dispatch(id, request, fx);
+            }
+        }
+    }
+}
+
+enum RequestRoute {
+    /// To the lane that owns all its keys.
+    Lane(LaneId),
+    /// A read that spans several shards.
+    ShardedRead,
+    /// A write that spans several shards, logged in the lowest of their lanes.
+    CrossShard(LaneId),
+    Coordinator,
+    /// To this core, because the request involves no keys.
+    Here,
+}
+
+impl Engine {
+    /// Handles a request from a client or forwarded by another member.
+    pub(in crate::engine) fn request(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
+        let core = &mut self.core;
+        if core.is_stopping() {
+            return core.answers.deliver(id, Err(Error::Stopped), fx);
+        }
+        if let Request::PeerHash { member, revision, within_ms } = request {
+            return self.forwarding.ask_digest(core, id, (member, within_ms), revision, fx);
+        }
+        if matches!(request, Request::Status) && core.is_restored() {
+            // The status is available without a leader.
+            return self.reads.begin_status(core, id, fx);
+        }
+        if !core.leads() || core.answers.holds_back(id) {
+            // On a standby, only the replicator writes, and it must learn that it has to stop.
+            let changes = core.control.alarms.follows() && cost_bytes(&request).is_some();
+            if changes || matches!(request, Request::Import(_)) {
+                return core.answers.deliver(id, Err(Error::NoLeader), fx);
+            }
+            let (since_ms, stage) = (core.now_ms(), RequestStage::Waits);
+            core.answers.as_follower.insert(id, FollowerRequest { request, since_ms, stage });
+            return self.start_if_possible(id, fx);
+        }
+        core.answers.expect(id);
+        if !core.members.is_alone {
+            core.answers.confirming.add(id, &request);
+        }
+        if core.control.alarms.refuse(&request).is_none()
+            && self.backpressure.holds_back(&request, core.now_ms())
+        {
+            return self.backpressure.wait(id, request);
+        }
+        self.dispatch(id, request, fx);
+    }
+
+    /// Starts a request that is waiting for a leader, if possible.
+    fn start_if_possible(&mut self, id: RequestId, fx: &mut Effects) {
+        if let Some(request) = self.forwarding.start(&mut self.core, id, fx) {
+            self.dispatch(id, request, fx);
+        }
+    }
+
+    /// Restarts a request that the old leader rejected.
+    pub(in crate::engine) fn restart(&mut self, id: RequestId, fx: &mut Effects) {
+        if !self.core.leads() {
+            return self.start_if_possible(id, fx);
+        }
+        if let Some(waiting) = self.core.answers.as_follower.remove(&id) {
+            self.request(id, waiting.request, fx);
+        }
+    }
+
+    /// Starts all requests that are waiting for a leader, if possible.
+    pub(in crate::engine) fn start_waiting(&mut self, fx: &mut Effects) {
+        let waiting: Vec<_> = self.core.answers.as_follower.keys().copied().collect();
+        waiting.into_iter().for_each(|id| self.start_if_possible(id, fx));
+    }
+
+    /// Routes a request to the local shard or core that can serve it.
+    pub(in crate::engine) fn dispatch(
+        &mut self,
+        id: RequestId,
+        mut request: Request,
+        fx: &mut Effects,
+    ) {
+        let core = &mut self.core;
+        if matches!(request, Request::Status) {
+            return self.reads.begin_status(core, id, fx);
+        }
+        self.reports.requests += 1;
+        // The shard checks this again, but on a follower only this core is known to have the auth
+        // state that the read waited for.
+        if let (Request::Range(_), Err(refusal)) = (&request, core.control.auth.admit(id.permit)) {
+            return core.answer(id, Err(refusal.into()), fx);
+        }
+        if let Request::Slice(slice) = &mut request {
+            // Each slice is read from one shard.
+            slice.keys = core.control.map.first_piece(&slice.keys);
+        }
+        let origin = Origin { core: core.id, id };
+        match self.route(&request) {
+            RequestRoute::Lane(lane) => match self.core.core_of(lane) {
+                to if to == self.core.id => {
+                    self.requests.receive(&mut self.core, origin, lane, request, fx);
+                }
+                to => self.core.post(to, Message::Ask { id, lane, request }, fx),
+            },
+            RequestRoute::ShardedRead => {
+                let Request::Range(range) = request else { unreachable!("it reads a range") };
+                self.reads.begin_range(&mut self.core, id, range, fx);
+            }
+            RequestRoute::CrossShard(lane) => {
+                let to = self.core.core_of(lane);
+                self.core.send(to, operations::Message::CrossShard { origin, request }, fx);
+            }
+            RequestRoute::Coordinator => {
+                self.core.send(CoreId(0), Message::Command { id, request }, fx);
+            }
+            RequestRoute::Here => {
+                let revision = self.core.order.watermark();
+                let auth = &self.core.control.auth;
+                // Another member uses this reply to serve reads and checks permissions itself, so
+                // reject it until that member has the same users and roles.
+                let admitted = match is_forwarded(id) && id.permit != auth.permit() {
+                    true => Err(auth::Refusal::OldRevision.into()),
+                    false => auth.admit(id.permit).map_err(Error::from),
+                };
+                let answer = admitted.map(|()| Answer { revision, reply: Reply::Done });
+                self.core.answer(id, answer, fx);
+            }
+        }
+    }
+
+    fn route(&self, request: &Request) -> RequestRoute {
+        let map = &self.core.control.map;
+        match request {
+            Request::Put(put) => RequestRoute::Lane(map.lane_of(&put.key)),
+            Request::Range(range) => {
+                let keys = KeyRange::from_request(&range.key, &range.range_end);
+                map.sole_owner(&keys).map_or(RequestRoute::ShardedRead, RequestRoute::Lane)
+            }
+            Request::Slice(slice) => RequestRoute::Lane(map.lane_of(&slice.keys.start)),
+            Request::DeleteRange(delete) => {
+                let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+                self.route_to_owners(std::iter::once(&keys))
+            }
+            Request::Txn(txn) => {
+                let footprint = Footprint::of(txn);
+                let past = footprint.past.iter().map(|(range, _)| range);
+                self.route_to_owners(footprint.ranges.iter().chain(past))
+            }
+            Request::Compact { .. }
+            | Request::LeaseGrant { .. }
+            | Request::LeaseRevoke { .. }
+            | Request::LeaseKeepAlive { .. }
+            | Request::LeaseTimeToLive { .. }
+            | Request::LeaseLeases
+            | Request::CheckLeaseKeys { .. }
+            | Request::HashKv { .. }
+            | Request::Members(_)
+            | Request::Hash
+            | Request::Alarm(_)
+            | Request::Publish(_)
+            | Request::Downgrade { .. }
+            | Request::Auth { .. }
+            | Request::Import(_)
+            | Request::Checkpoint => RequestRoute::Coordinator,
+            Request::ReadIndex | Request::Watermark => RequestRoute::Here,
+            Request::Status | Request::PeerHash { .. } => unreachable!("it has no route"),
+        }
+    }
+
+    /// Routes to the lane that owns all of `ranges`. If they span several lanes, the lowest one
+    /// logs the write.
+    fn route_to_owners<'a>(&self, ranges: impl Iterator<Item = &'a KeyRange>) -> RequestRoute {
+        let map = &self.core.control.map;
+        let mut lanes = Vec::new();
+        for range in ranges {
+            match map.sole_owner(range) {
+                Some(lane) => lanes.push(lane),
+                None => lanes.extend(map.pieces(range).into_iter().map(|(_, lane)| lane)),
+            }
+        }
+        let lowest = lanes.iter().copied().min().unwrap_or(LaneId(0));
+        if lanes.iter().all(|lane| *lane == lowest) {
+            RequestRoute::Lane(lowest)
+        } else {
+            RequestRoute::CrossShard(lowest)
+        }
+    }
+
+    /// Starts as many throttled requests as the write limit allows.
+    pub(in crate::engine) fn start_held_back(&mut self, fx: &mut Effects) {
+        for _ in 0..STARTED_MAX {
+            let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };
+            if self.core.is_stopping() {
+                self.core.answers.deliver(id, Err(Error::Stopped), fx);
+            } else {
+                self.dispatch(id, request, fx);
+            }
+        }
+        self.core.want_turn_if(!self.backpressure.is_empty());
+    }
+}

@@ -1,0 +1,307 @@
+//! Executes requests and reads on this core's shards.
+//!
+//! Range and history reads are queued. Each turn processes a bounded amount of them in arrival
+//! order, so that turns stay short.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::txn::Refusal;
+use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
+
+use super::writes::{KeyLocation, leases_of, ranges_of};
+use crate::engine::lanes::state::Waiting;
+use crate::engine::reads::{self, PartRead, ShardRead, ShardReadReply};
+use crate::engine::{Core, Effects, Origin};
+use crate::order::Pin;
+use crate::request::{
+    Answer, Error, LongRange, RangeReply, ReadLimits, Reply, Request, RequestId, Slice,
+};
+use crate::route::Claim;
+use crate::shard::{Coverage, Rows, TooLong};
+
+/// Copying this many bytes costs as much as reading one key.
+const BYTES_PER_KEY: usize = 512;
+
+/// Maximum history that one shard returns when a watcher registers. If there is more, the watcher
+/// reads it first and then registers again.
+const REGISTER_BYTES_MAX: usize = 1 << 20;
+
+/// The queued reads, and how much this turn has read.
+#[derive(Default)]
+pub struct ShardRequests {
+    waiting: VecDeque<WaitingRead>,
+    /// This turn's cost so far, in keys; see [`BYTES_PER_KEY`].
+    spent: usize,
+}
+
+/// A queued read of one shard.
+enum WaitingRead {
+    /// A client request.
+    Ask(Origin, LaneId, Request),
+    /// A part of the given core's operation.
+    Part(CoreId, PartRead),
+}
+
+/// Whether a request reads a range and must therefore be queued.
+fn reads_range(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => !range.range_end.is_empty(),
+        Request::Slice(_) => true,
+        _ => false,
+    }
+}
+
+impl ShardRequests {
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Executes or queues a request for a local shard.
+    pub fn receive(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        lane: LaneId,
+        request: Request,
+        fx: &mut Effects,
+    ) {
+        if reads_range(&request) {
+            return self.waiting.push_back(WaitingRead::Ask(origin, lane, request));
+        }
+        self.process(core, origin, lane, request, fx);
+    }
+
+    /// Executes or queues a shard read for an operation on core `from`.
+    pub fn receive_read(
+        &mut self,
+        core: &mut Core,
+        from: CoreId,
+        part: PartRead,
+        fx: &mut Effects,
+    ) {
+        if let ShardRead::Range { .. } | ShardRead::History { .. } = part.read {
+            self.waiting.push_back(WaitingRead::Part(from, part));
+        } else {
+            self.process_read(core, from, part, fx);
+        }
+    }
+
+    /// Processes queued reads until the turn's budget is spent.
+    pub fn process_waiting(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.spent = 0;
+        while self.spent < ReadLimits::RANGE.keys
+            && let Some(next) = self.waiting.pop_front()
+        {
+            match next {
+                WaitingRead::Ask(origin, lane, request) => {
+                    self.process(core, origin, lane, request, fx);
+                }
+                WaitingRead::Part(from, part) => self.process_read(core, from, part, fx),
+            }
+        }
+        core.want_turn_if(!self.is_empty());
+    }
+
+    /// Removes a request from the queue, if it is still there, because its client is gone.
+    pub fn abandoned(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
+        let origin = Origin { core: core.id, id };
+        let asks =
+            |next: &WaitingRead| matches!(next, WaitingRead::Ask(asker, ..) if *asker == origin);
+        if let Some(place) = self.waiting.iter().position(asks) {
+            self.waiting.remove(place);
+            // Nobody reads this reply, but it frees the memory reserved for the real one.
+            core.respond(origin, Err(Error::TooManyRequests), fx);
+        }
+    }
+
+    /// Drops the reads that belong to the epoch that has ended.
+    pub fn leave(&mut self) {
+        self.waiting.retain(|next| matches!(next, WaitingRead::Part(..)));
+    }
+
+    fn process(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        lane: LaneId,
+        request: Request,
+        fx: &mut Effects,
+    ) {
+        let index = core.lane_index(lane);
+        if core.is_plain_put(index, &request) {
+            return core.evaluate(index, origin, request, fx);
+        }
+        let ranges = ranges_of(&request);
+        let here = core.keep_if_here(index, origin, request, &ranges, fx);
+        let Some(request) = here else { return };
+        let answer = match &request {
+            Request::Range(range) => {
+                let admitted = core.control.auth.admit(origin.id.permit).map_err(Error::from);
+                Some(admitted.and_then(|()| self.range(core, index, range)))
+            }
+            // The permit was checked when the range was pinned.
+            Request::Slice(slice) => Some(self.slice(core, index, slice)),
+            _ => None,
+        };
+        if let Some(answer) = answer {
+            return core.respond(origin, answer, fx);
+        }
+        let claim = Claim { ranges, binds: leases_of(&request), ..Claim::default() };
+        let latches = &mut core.lanes[index].latches;
+        if !latches.may_pass(&claim) {
+            return latches.wait(claim, Waiting::Ask(origin, request));
+        }
+        core.evaluate(index, origin, request, fx);
+    }
+
+    /// Reads a range from one shard. The read is linearizable (R7): everything up to the watermark
+    /// is applied, and the watermark covers all writes acknowledged before the request arrived.
+    fn range(
+        &mut self,
+        core: &mut Core,
+        index: usize,
+        request: &pb::RangeRequest,
+    ) -> Result<Answer, Error> {
+        let watermark = core.order.watermark();
+        let revision = read_revision(request, watermark, core.control.compacted)?;
+        let keys = KeyRange::from_request(&request.key, &request.range_end);
+        let limits = ReadLimits::of(request);
+        let rows = core.unless_corrupt(|core| {
+            core.lanes[index].shard.range(request, &keys, revision, Coverage::Whole, limits)
+        });
+        let rows = rows.ok_or(Error::Corrupt)?;
+        self.spend_range(&rows);
+        match rows {
+            Ok(rows) => {
+                let reply = RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count };
+                Ok(Answer { revision: watermark, reply: Reply::Range(reply) })
+            }
+            Err(TooLong { count }) => {
+                pin_long_range(core, Arc::new(request.clone()), watermark, revision, count)
+            }
+        }
+    }
+
+    fn slice(&mut self, core: &mut Core, index: usize, slice: &Slice) -> Result<Answer, Error> {
+        let sliced = core.unless_corrupt(|core| core.lanes[index].shard.slice(slice));
+        let sliced = sliced.ok_or(Error::Corrupt)?;
+        self.spend(sliced.keys, sliced.cost_bytes);
+        Ok(Answer { revision: slice.at, reply: Reply::Slice(sliced) })
+    }
+
+    fn process_read(&mut self, core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effects) {
+        let PartRead { op, part, lane, range, read } = part;
+        let index = core.lane_index(lane);
+        let found = match core.locate(index, std::slice::from_ref(&range)) {
+            KeyLocation::Here => {
+                // On a corrupt block, discard the result. The hub removes the watcher if it was
+                // registered.
+                let found = core.unless_corrupt(|core| self.read(core, index, &range, read));
+                found.unwrap_or(ShardReadReply::Corrupt)
+            }
+            KeyLocation::Arriving => {
+                let part = reads::Message::Read(PartRead { op, part, lane, range, read });
+                return core.lanes[index].awaiting_keys.push((from, part.into()));
+            }
+            KeyLocation::Elsewhere => ShardReadReply::WrongOwner(core.control.map.version()),
+        };
+        core.send(from, reads::Message::ReadReply { op, part, found }, fx);
+    }
+
+    fn read(
+        &mut self,
+        core: &mut Core,
+        index: usize,
+        range: &KeyRange,
+        read: ShardRead,
+    ) -> ShardReadReply {
+        let compacted = core.control.compacted;
+        let is_gone = |from: Revision, pin: &Option<Pin>| {
+            from < compacted && pin.as_ref().is_none_or(|pin| from < **pin)
+        };
+        let shard = &mut core.lanes[index].shard;
+        match read {
+            ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
+            ShardRead::Range { request, at, limits } => {
+                let rows = shard.range(&request, range, at, Coverage::Part, limits);
+                self.spend_range(&rows);
+                ShardReadReply::Rows(rows)
+            }
+            ShardRead::History { from, pin, .. } if is_gone(from.0, &pin) => {
+                ShardReadReply::Compacted(compacted)
+            }
+            ShardRead::History { from, through, previous, max_bytes, .. } => {
+                let history = shard.history(range, from, through, previous, max_bytes);
+                // A read that stops early has used the turn's whole budget, even if it only skipped
+                // versions.
+                let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
+                self.spend(keys.max(history.events.len()), 0);
+                ShardReadReply::History(history)
+            }
+            ShardRead::Register { from, pin, .. } if is_gone(from, &pin) => {
+                ShardReadReply::Compacted(compacted)
+            }
+            ShardRead::Register { watcher, from, previous, .. } => {
+                let (from, through) = ((from, 0), shard.highest());
+                let history = shard.history(range, from, through, previous, REGISTER_BYTES_MAX);
+                if history.next.0 <= through {
+                    return ShardReadReply::TooFar;
+                }
+                shard.registry().add(watcher, range.clone(), previous);
+                ShardReadReply::History(history)
+            }
+        }
+    }
+
+    fn spend(&mut self, keys: usize, bytes: usize) {
+        self.spent += 1 + keys + bytes / BYTES_PER_KEY;
+    }
+
+    /// Charges the cost of a range read, using an estimate if the range was too large.
+    fn spend_range(&mut self, rows: &Result<Rows, TooLong>) {
+        let tried = ReadLimits::RANGE.keys / 4;
+        let (keys, bytes) = rows.as_ref().map_or((tried, 0), |rows| (rows.rows, rows.kvs.len()));
+        self.spend(keys, bytes);
+    }
+}
+
+/// Pins the revision of a range that is too large for one turn. The client's core then reads it in
+/// slices.
+pub fn pin_long_range(
+    core: &Core,
+    request: Arc<pb::RangeRequest>,
+    mut watermark: Revision,
+    mut at: Revision,
+    mut count: Option<i64>,
+) -> Result<Answer, Error> {
+    loop {
+        if let Some(pin) = core.order.pins().pin(at) {
+            let reply = Reply::LongRange(LongRange { request, pin, count });
+            return Ok(Answer { revision: watermark, reply });
+        }
+        // Another core has collected garbage since the watermark was loaded, so `at` is no longer
+        // readable.
+        if request.revision > 0 {
+            return Err(Refusal::Compacted.into());
+        }
+        watermark = core.order.watermark();
+        (at, count) = (watermark, None);
+    }
+}
+
+/// The revision at which a range is read. As in etcd, fails if the requested revision is in the
+/// future or compacted.
+pub fn read_revision(
+    request: &pb::RangeRequest,
+    watermark: Revision,
+    compacted: Revision,
+) -> Result<Revision, Error> {
+    match request.revision {
+        ..=0 => Ok(watermark),
+        at if at > watermark.0 => Err(Refusal::FutureRevision.into()),
+        at if at < compacted.0 => Err(Refusal::Compacted.into()),
+        at => Ok(Revision(at)),
+    }
+}

@@ -1,0 +1,196 @@
+//! Evaluates single-shard writes.
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::txn::Footprint;
+use cored_store::types::{KeyRange, LeaseId, Revision};
+use pb::request_op::Request as Op;
+use pb::response_op::Response;
+
+use super::Message;
+use crate::engine::{Core, Effects, Origin, operations};
+use crate::request::{Answer, Error, Reply, Request};
+use crate::shard::{Outcome, Shard};
+
+/// Where some keys are, relative to a local shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyLocation {
+    /// The shard has all of them.
+    Here,
+    /// Some are still moving to the shard.
+    Arriving,
+    /// Another shard owns some of them.
+    Elsewhere,
+}
+
+impl Core {
+    /// Whether the request is a put of an owned key while no latches are held. This common case
+    /// needs no list of ranges.
+    pub fn is_plain_put(&self, index: usize, request: &Request) -> bool {
+        let state = &self.lanes[index];
+        match request {
+            Request::Put(put) => {
+                state.latches.is_idle()
+                    && state.moving.is_none()
+                    && self.control.map.lane_of(&put.key) == state.lane()
+            }
+            _ => false,
+        }
+    }
+
+    /// Locates the keys of `ranges` relative to the shard at `index`.
+    pub fn locate(&self, index: usize, ranges: &[KeyRange]) -> KeyLocation {
+        let state = &self.lanes[index];
+        if state.is_receiving(ranges) {
+            KeyLocation::Arriving
+        } else if ranges.iter().all(|range| self.control.map.owns(state.lane(), range)) {
+            KeyLocation::Here
+        } else {
+            KeyLocation::Elsewhere
+        }
+    }
+
+    /// Returns the request if the shard at `index` has its keys (`ranges`). Otherwise defers it
+    /// until they arrive, or sends it back to the client's core.
+    pub fn keep_if_here(
+        &mut self,
+        index: usize,
+        origin: Origin,
+        request: Request,
+        ranges: &[KeyRange],
+        fx: &mut Effects,
+    ) -> Option<Request> {
+        let Origin { core, id } = origin;
+        match self.locate(index, ranges) {
+            KeyLocation::Here => return Some(request),
+            KeyLocation::Arriving => {
+                let state = &mut self.lanes[index];
+                let message = Message::Ask { id, lane: state.lane(), request };
+                state.awaiting_keys.push((core, message.into()));
+            }
+            KeyLocation::Elsewhere => {
+                let version = self.control.map.version();
+                self.send(core, Message::WrongOwner { id, request, version }, fx);
+            }
+        }
+        None
+    }
+
+    /// Evaluates a write whose keys the shard owns and no latch blocks. A large deletion becomes a
+    /// latched operation that takes many turns (R16).
+    pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
+        if !self.lanes[index].proposals.accept_writes() {
+            return self.respond(origin, Err(Error::TooManyRequests), fx);
+        }
+        if self.lanes[index].shard.deletes_much(&request) {
+            return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
+        }
+        let state = &mut self.lanes[index];
+        let lane = state.lane();
+        let (shard, batch) = (&mut state.shard, state.proposals.batch());
+        let context = Core::context(&self.control, &self.order, shard.highest());
+        let current = context.current;
+        let order = &self.order;
+        let mut take = || order.take(lane);
+        let outgoing = &mut self.outgoing;
+        let (alarms, auth) = (&self.control.alarms, &self.control.auth);
+        let mut evaluate = || {
+            if let Some(error) = alarms.refuse(&request) {
+                return Err(error);
+            }
+            auth.admit(origin.id.permit)?;
+            if !is_readable(shard, &request) {
+                return Err(Error::Corrupt);
+            }
+            let outcome = match &request {
+                Request::Put(put) => shard.put(put, context, &mut take, batch, outgoing),
+                Request::Txn(txn) => shard.txn(txn, context, &mut take, batch, outgoing),
+                Request::DeleteRange(delete) => shard
+                    .txn(&as_txn(delete.clone()), context, &mut take, batch, outgoing)
+                    .map(unwrap_delete),
+                other => unreachable!("{other:?} is not a write to one shard"),
+            };
+            outcome.map_err(Error::from)
+        };
+        let outcome = evaluate();
+        self.respond_to_write(index, origin, outcome, current.max(self.control.newest_lease_end()));
+    }
+
+    /// Queues the reply behind its gate (R1): its own revision, or the highest one that it may
+    /// depend on.
+    fn respond_to_write(
+        &mut self,
+        index: usize,
+        origin: Origin,
+        outcome: Result<Outcome, Error>,
+        seen: Revision,
+    ) {
+        let (gate, answer) = match outcome {
+            Ok(Outcome { reply, revision: Some(revision) }) => {
+                self.lanes[index].add_revision(revision, true);
+                (revision, Ok(Answer { revision, reply }))
+            }
+            Ok(Outcome { reply, revision: None }) => (seen, Ok(Answer { revision: seen, reply })),
+            Err(error) => (seen, Err(error)),
+        };
+        self.respond_at(gate, origin, answer);
+    }
+}
+
+/// Whether all checkpoint blocks that a write needs are readable. Must be checked before the write
+/// takes a revision.
+fn is_readable(shard: &Shard, request: &Request) -> bool {
+    match request {
+        Request::Put(put) => shard.store().touch_key(&put.key).is_ok(),
+        _ if shard.store().base().is_none() => true,
+        other => ranges_of(other).iter().all(|range| shard.store().touch(range).is_ok()),
+    }
+}
+
+/// All key ranges that a request touches.
+pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
+    match request {
+        Request::Put(put) => vec![KeyRange::single(&put.key)],
+        Request::Range(range) => vec![KeyRange::from_request(&range.key, &range.range_end)],
+        Request::Slice(slice) => vec![slice.keys.clone()],
+        Request::DeleteRange(delete) => {
+            vec![KeyRange::from_request(&delete.key, &delete.range_end)]
+        }
+        Request::Txn(txn) => {
+            let footprint = Footprint::of(txn);
+            let past = footprint.past.into_iter().map(|(range, _)| range);
+            footprint.ranges.into_iter().chain(past).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// All leases to which a request attaches keys.
+pub fn leases_of(request: &Request) -> Vec<LeaseId> {
+    match request {
+        Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
+        Request::Txn(txn) => Footprint::of(txn).leases,
+        _ => Vec::new(),
+    }
+}
+
+/// Wraps a delete in a single-operation transaction.
+pub fn as_txn(delete: pb::DeleteRangeRequest) -> pb::TxnRequest {
+    let op = pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
+    pb::TxnRequest { success: vec![op], ..Default::default() }
+}
+
+/// Converts the result of [`as_txn`] back into the delete's result.
+fn unwrap_delete(outcome: Outcome) -> Outcome {
+    Outcome { reply: delete_reply(outcome.reply), revision: outcome.revision }
+}
+
+pub fn delete_reply(reply: Reply) -> Reply {
+    let Reply::Txn(mut txn) = reply else { unreachable!("a transaction has a transaction reply") };
+    match txn.responses.pop().and_then(|op| op.response) {
+        Some(Response::ResponseDeleteRange(mut delete)) => {
+            delete.header = None;
+            Reply::DeleteRange(delete)
+        }
+        other => unreachable!("{other:?} is not a delete response"),
+    }
+}

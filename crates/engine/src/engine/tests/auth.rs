@@ -1,0 +1,185 @@
+//! Users and roles across cores. A change is acknowledged once it is in effect on all cores, and
+//! requests authorized before it are rejected after it.
+
+use cored_proto::authpb::{Permission, permission::Type};
+use cored_store::auth::{Access, Command, Forbidden, Hash, Permit, Principal, ROOT, Refusal};
+
+use super::*;
+
+impl Node {
+    fn change_users(&mut self, core: usize, by: &str, command: Command) -> Result<(), Error> {
+        let user = by.into();
+        let revision = self.engines[core].auth().revision();
+        let by = Some(Principal { user, revision });
+        self.ask(core, Request::Auth { by, command }).map(drop)
+    }
+
+    fn ask_with(&mut self, core: usize, permit: Permit, request: Request) -> Result<Answer, Error> {
+        let number = self.next;
+        self.next += 1;
+        self.turn(core, vec![Input::Request(RequestId { number, permit }, request)]);
+        self.settle();
+        self.answers.remove(&(core as u16, number)).expect("a reply")
+    }
+}
+
+fn user(name: &str) -> Command {
+    Command::UserAdd { name: name.into(), password: Hash::default(), options: None }
+}
+
+fn grant(user: &str, role: &str) -> Command {
+    Command::UserGrantRole { user: user.into(), role: role.into() }
+}
+
+/// A node with two shards and the user `ann`, who may read and write all keys from `x` on.
+/// Authentication is enabled.
+fn guarded() -> Node {
+    let mut node = two();
+    let permission =
+        Permission { perm_type: Type::Readwrite as i32, key: "x".into(), range_end: "\0".into() };
+    let commands = [
+        user(ROOT),
+        grant(ROOT, ROOT),
+        user("ann"),
+        Command::RoleAdd { name: "r".into() },
+        Command::RoleGrantPermission { role: "r".into(), permission: Some(permission) },
+        grant("ann", "r"),
+        Command::Enable,
+    ];
+    for (core, command) in commands.into_iter().enumerate() {
+        node.change_users(core % 2, ROOT, command).expect("changed");
+    }
+    node
+}
+
+fn put(key: &str) -> Request {
+    Request::Put(pb::PutRequest { key: key.to_owned().into(), ..Default::default() })
+}
+
+/// etcd checks permissions when a request arrives, and again when it is applied. Users may change
+/// in between.
+#[test]
+fn a_request_authorized_before_an_auth_change_is_rejected_after_it() {
+    let mut node = guarded();
+    let requests = || {
+        let success = vec![put_op("a", 0), put_op("x", 0)];
+        let across = pb::TxnRequest { success, ..Default::default() };
+        let one = pb::RangeRequest { key: "x".into(), ..Default::default() };
+        [put("x"), Request::Txn(across), Request::Range(everything()), Request::Range(one)]
+    };
+    let old = node.engines[0].auth().permit();
+    for core in 0..2 {
+        for request in requests() {
+            node.ask_with(core, old, request).expect("permitted");
+        }
+    }
+    node.change_users(1, ROOT, user("bob")).expect("added");
+    let before = node.all(0);
+    for core in 0..2 {
+        for request in requests() {
+            let refused = node.ask_with(core, old, request.clone()).err();
+            assert_eq!(refused, Some(Refusal::OldRevision.into()), "{request:?}");
+        }
+    }
+    let auth_disabled = Node::new(1, 1).engines[0].auth().permit();
+    assert_eq!(node.ask_with(0, auth_disabled, put("x")).err(), Some(Refusal::UserEmpty.into()));
+    assert_eq!(node.all(0), before);
+    assert_eq!(node.change_users(0, "bob", user("eve")), Err(Refusal::PermissionDenied.into()));
+}
+
+#[test]
+fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
+    let mut node = guarded();
+    let by = Some(Principal { user: ROOT.into(), revision: 0 });
+    let commands = [user("bob"), user("bob"), grant("bob", "r"), grant("bob", "r")];
+    let asked = commands.map(|command| {
+        let by = by.clone();
+        node.send(1, Request::Auth { by, command })
+    });
+    node.settle();
+    let answers = asked.map(|id| node.answers.remove(&id).expect("a reply").map(drop));
+    assert_eq!(answers, [Ok(()), Err(Refusal::UserAlreadyExist.into()), Ok(()), Ok(())]);
+    for _ in 0..2 {
+        for engine in &node.engines {
+            assert!(engine.auth().is_enabled());
+            assert!(engine.auth().user("bob").is_some_and(|bob| bob.has_role("r")));
+            assert_eq!(engine.auth().revision(), node.engines[0].auth().revision());
+        }
+        node = node.restart();
+    }
+}
+
+#[test]
+fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
+    let mut node = guarded();
+    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600 }).expect("a grant");
+    node.put_leased(0, "x", "1", 7).expect("attached");
+    let ann = Principal { user: "ann".into(), revision: node.engines[0].auth().revision() };
+    let forbidden = node.engines[0].auth().forbidden(Some(&ann), Access::Write);
+    let forbidden = Arc::new(forbidden);
+    let spare = |forbidden: &Arc<Forbidden>| {
+        let forbidden = Arc::clone(forbidden);
+        Request::CheckLeaseKeys { leases: Some(vec![LeaseId(7)]), forbidden }
+    };
+    let revoke = |forbidden: &Arc<Forbidden>| {
+        let forbidden = Arc::clone(forbidden);
+        Request::LeaseRevoke { id: LeaseId(7), forbidden }
+    };
+    let denied = Some(Refusal::PermissionDenied.into());
+    node.ask(1, spare(&forbidden)).expect("only x");
+    node.put_leased(0, "a", "1", 7).expect("attached");
+    assert_eq!(node.ask(1, spare(&forbidden)).err(), denied);
+    // The second request waits for the first, which is rejected, and is then permitted.
+    let asked = [node.send(0, revoke(&forbidden)), node.send(1, revoke(&Arc::default()))];
+    node.settle();
+    let [first, second] = asked.map(|id| node.answers.remove(&id).expect("a reply").err());
+    assert_eq!((first, second), (denied, None));
+    assert_eq!(node.all(1), "");
+    assert_eq!(node.ask(1, spare(&forbidden)).err(), None);
+}
+
+#[test]
+fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
+    let mut node = guarded();
+    let revision = node.engines[1].auth().revision();
+    let watch = |key: &str| {
+        let create = pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() };
+        let union = pb::watch_request::RequestUnion::CreateRequest(create);
+        WatchInput::Request(pb::WatchRequest { request_union: Some(union) })
+    };
+    let (ann, root) = (StreamId(1), StreamId(2));
+    for (stream, name) in [(ann, "ann"), (root, ROOT)] {
+        let principal = Principal { user: name.into(), revision };
+        let inputs =
+            [WatchInput::Open { client: 1 }, WatchInput::Identified(principal), watch("x")];
+        node.turn(1, inputs.map(|input| Input::Watch(stream, input)).into());
+    }
+    node.settle();
+    // Adding a user does not affect others' permissions.
+    node.change_users(0, ROOT, user("bob")).expect("added");
+    assert!(node.watch.iter().all(|(_, response)| response.created && !response.canceled));
+    node.watch.clear();
+    let revoked = Command::UserRevokeRole { user: "ann".into(), role: "r".into() };
+    node.change_users(0, ROOT, revoked).expect("revoked");
+    node.put(0, "x", "1");
+    node.settle();
+    let received = node.watch.iter().map(|(stream, it)| (*stream, it.canceled, it.events.len()));
+    assert_eq!(received.collect::<Vec<_>>(), [(ann, true, 0), (root, false, 1)]);
+    // This watcher was authorized before the change but arrives after it.
+    node.watch.clear();
+    node.turn(1, vec![Input::Watch(ann, watch("x"))]);
+    node.settle();
+    assert!(node.watch.last().is_some_and(|(_, response)| response.canceled));
+}
+
+/// A follower's cores apply a control record one after another, and a read may have waited for it
+/// only on the first.
+#[test]
+fn a_read_is_rejected_even_if_the_shards_core_has_stale_users() {
+    let mut node = guarded();
+    let before = Arc::<cored_store::auth::Store>::default();
+    let permit = before.permit();
+    node.engines[0].core.control.auth = before;
+    let read = Request::Range(pb::RangeRequest { key: "a".into(), ..Default::default() });
+    assert_eq!(node.ask_with(1, permit, read).err(), Some(Refusal::UserEmpty.into()));
+}

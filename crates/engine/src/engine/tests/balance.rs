@@ -1,0 +1,31 @@
+//! Scheduling of range moves.
+
+use cored_store::types::CoreId;
+
+use super::*;
+use crate::engine::moves::director::{Balance, RangeMoves};
+use crate::route::balance::LaneLoad;
+
+#[test]
+fn a_large_move_waits_for_one_checkpoint() {
+    let mut node = Node::start(2, 2, vec![Vec::new(); 2], None);
+    let core = &mut node.engines[0].core;
+    let mut moves = RangeMoves::new(2, 2);
+    let mut second = |moves: &mut RangeMoves, sends_much| {
+        let keys = (0..100).map(|n| format!("k{n:02}").into()).collect();
+        let busy = LaneLoad { lane: LaneId(0), operations: 50_000, keys };
+        let idle = LaneLoad { lane: LaneId(1), operations: 0, keys: Vec::new() };
+        moves.load(CoreId(0), 25_000, vec![busy]);
+        moves.load(CoreId(1), 25_000, vec![idle]);
+        core.advance(core.now_ms() + 1000);
+        moves.balance(core, sends_much)
+    };
+    let mut outcomes = Vec::new();
+    while outcomes.last() != Some(&Balance::Move) {
+        outcomes.push(second(&mut moves, true));
+    }
+    outcomes.retain(|it| *it != Balance::Nothing);
+    assert_eq!(outcomes, [Balance::Checkpoint, Balance::Move]);
+    let mut moves = RangeMoves::new(2, 2);
+    while second(&mut moves, false) != Balance::Move {}
+}

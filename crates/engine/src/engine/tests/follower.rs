@@ -1,0 +1,654 @@
+//! Follower behavior. Member 1 of three follows member 2, and the test plays the other members.
+
+use cored_store::format_version::{ClusterVersion, Downgrade, Release};
+use cored_store::redo;
+use raft::eraftpb::{Entry, MessageType};
+
+use super::image::build_damaged_image;
+use super::*;
+use crate::engine::message::Message;
+use crate::lane::{Cut, ELECTION_TICKS, RaftMessage, StoredKind};
+use crate::order::{EpochRecord, Epochs};
+use crate::request::{MemberChange, MemberError};
+
+const LEADER: u64 = 2;
+
+/// A caught-up follower with the given checkpoint.
+fn following(base: Option<Arc<Base>>) -> Node {
+    let mut node = starting(base);
+    node.receive_leader_frontier();
+    node
+}
+
+/// The same member before it has heard from the leader.
+fn starting(base: Option<Arc<Base>>) -> Node {
+    Node::start_among(three(), 1, 1, vec![Vec::new()], base)
+}
+
+fn three() -> Configuration {
+    let members = [1, LEADER, 3].map(|id| pb::Member { id, ..Default::default() });
+    Configuration { members: members.into(), ..Configuration::default() }
+}
+
+impl Node {
+    fn receive_leader_frontier(&mut self) {
+        let zero: Arc<[u64]> = [0].into();
+        let at = self.order.watermark();
+        let frontier = Frontier { epoch: 5, at, commits: zero.clone(), replicated: zero };
+        self.hear(LEADER, PeerMessage::Frontier(frontier));
+    }
+
+    fn hear(&mut self, from: u64, message: PeerMessage) {
+        self.turn(0, vec![Input::Peer(from, message)]);
+        self.settle();
+    }
+
+    /// Makes both cores start serving an epoch that has already ended. Core 1 learns of the end
+    /// first.
+    fn lead_too_late(&mut self, epoch: u64) {
+        let at = self.order.watermark();
+        let mut epochs = Epochs::default();
+        epochs.push(EpochRecord { epoch, cut: at, barriers: vec![(0, 0); 2] }).expect("the first");
+        let epochs = Arc::new(epochs);
+        self.order.serve(epoch, at);
+        let from_first =
+            |message: epoch::Message| (CoreId(0), CoreMessage { epoch, message: message.into() });
+        let serve = || from_first(epoch::Message::Serve { epochs: Arc::clone(&epochs) });
+        let ended = || from_first(epoch::Message::Ended { epoch });
+        self.mesh[0].push_front(serve());
+        self.mesh[0].push_back(ended());
+        self.mesh[1].extend([ended(), serve()]);
+        self.settle();
+    }
+
+    /// Takes the only request that was sent to another member.
+    fn forwarded(&mut self) -> (u64, Asker, Request) {
+        match self.sent.pop() {
+            Some((to, PeerMessage::Forward { asker, request })) if self.sent.is_empty() => {
+                (to, asker, request)
+            }
+            other => panic!("not one request: {other:?} and {:?}", self.sent),
+        }
+    }
+}
+
+/// Removes the commit indexes from the records of all lanes.
+fn clear_commit_indexes(log: &mut [Vec<(u8, Bytes)>]) {
+    for (kind, record) in log.iter_mut().flatten() {
+        let at = if *kind == StoredKind::HardState as u8 { 16 } else { 24 };
+        let mut bytes = record.to_vec();
+        bytes[at..at + 8].fill(0);
+        *record = bytes.into();
+    }
+}
+
+#[test]
+fn a_serializable_read_completes_as_soon_as_a_starting_member_can_serve() {
+    let read = pb::RangeRequest { serializable: true, ..everything() };
+    for request in [Request::Range(read), Request::Watermark] {
+        let mut node = starting(None);
+        let id = node.send(0, request);
+        assert!(!node.answers.contains_key(&id), "its data may be older than before the restart");
+        node.receive_leader_frontier();
+        assert!(node.answers.remove(&id).is_some_and(|answer| answer.is_ok()));
+        assert!(node.sent.is_empty(), "the leader is not asked");
+    }
+}
+
+/// Without a leader, a member serves what its logs prove to be committed, but only if it cannot
+/// have exposed more before.
+#[test]
+fn a_member_without_a_leader_serves_all_its_earlier_data_or_nothing() {
+    let mut before = two();
+    for key in ["a", "x", "b", "y"] {
+        before.put(0, key, key);
+    }
+    let read = || Request::Range(pb::RangeRequest { serializable: true, ..everything() });
+    let alone = |log: &[Vec<(u8, Bytes)>]| {
+        let mut node = Node::start_among(three(), 2, 2, log.to_vec(), None);
+        let id = node.send(1, read());
+        node.tick(0);
+        node.tick(999);
+        assert!(!node.answers.contains_key(&id), "there may be a leader soon");
+        node.tick(1);
+        let answer = node.answers.remove(&id);
+        (node.order.watermark(), answer.map(|answer| answer.expect("a range").revision))
+    };
+    // The last entry's commit index was not logged.
+    assert_eq!(alone(&before.log), (Revision(3), None));
+    log_commits(&mut before);
+    assert_eq!(alone(&before.log), (Revision(5), Some(Revision(5))));
+
+    // Lane 0 has no writes, only the epoch record, which is not known to be committed.
+    let mut before = two();
+    for key in ["x", "y"] {
+        before.put(1, key, key);
+    }
+    log_commits(&mut before);
+    clear_commit_indexes(&mut before.log[..1]);
+    assert_eq!(alone(&before.log), (Revision(1), None));
+}
+
+/// The frontier is delayed, or the leader's disk is lagging.
+#[test]
+fn an_old_frontier_does_not_expose_stale_data_after_a_restart() {
+    let serves_at = |log: &[Vec<(u8, Bytes)>], at, commits: [u64; 2]| {
+        let mut node = Node::start_among(three(), 2, 2, log.to_vec(), None);
+        let epoch = node.engines[0].term();
+        let (commits, replicated) = (commits.into(), [0; 2].into());
+        let frontier = Frontier { epoch, at: Revision(at), commits, replicated };
+        node.hear(LEADER, PeerMessage::Frontier(frontier));
+        node.engines.iter().all(|engine| engine.core.is_open())
+    };
+    let commits =
+        |node: &Node| [0, 1].map(|at| node.engines[at].core.lanes[0].group.commit_index());
+    let mut before = two();
+    before.put(0, "a", "1");
+    let first = commits(&before);
+    before.put(1, "x", "2");
+    let second = commits(&before);
+    assert!(!serves_at(&before.log, 2, first), "revision 3 was visible");
+    assert!(serves_at(&before.log, 3, second));
+
+    before.ask(0, Request::Compact { revision: 3, physical: false }).expect("compacted");
+    assert!(!serves_at(&before.log, 3, second), "the compaction was in effect");
+    assert!(serves_at(&before.log, 3, commits(&before)));
+}
+
+/// The followers have committed revision 3, but the leader's disk is lagging, so its reads still
+/// return revision 2.
+#[test]
+fn a_linearizable_read_after_a_restart_is_not_ahead_of_the_leader() {
+    let mut before = two();
+    before.put(0, "a", "1");
+    before.put(1, "x", "2");
+    log_commits(&mut before);
+    let commits = [0, 1].map(|at| before.engines[at].core.lanes[0].group.commit_index());
+    // Read-only transactions start with `ReadIndex`.
+    for request in [Request::Range(everything()), Request::ReadIndex] {
+        let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
+        let epoch = node.engines[0].term();
+        let id = node.send(1, request);
+        let mut read_with_leader_at = |at| {
+            let (commits, replicated) = (commits.into(), [0; 2].into());
+            node.hear(LEADER, PeerMessage::Frontier(Frontier { epoch, at, commits, replicated }));
+            for (_, message) in std::mem::take(&mut node.sent) {
+                if let PeerMessage::Forward { asker, .. } = message {
+                    let answer = Ok(Answer { revision: at, reply: Reply::Done });
+                    node.hear(LEADER, PeerMessage::Answered { asker, answer });
+                }
+            }
+            node.answers.remove(&id).map(|answer| answer.expect("a read").revision)
+        };
+        assert_eq!(read_with_leader_at(Revision(2)), None);
+        assert_eq!(read_with_leader_at(Revision(3)), Some(Revision(3)));
+    }
+}
+
+/// Logs the latest commit indexes, as a member does at shutdown.
+fn log_commits(node: &mut Node) {
+    let mut fx = Effects::default();
+    for engine in &mut node.engines {
+        engine.core.members = Membership::new(1, Arc::new(three()));
+        engine.log.end(&mut engine.core, &mut fx);
+    }
+    for (lane, stored) in fx.records {
+        let bytes = [&stored.head[..], &stored.body].concat();
+        node.log[usize::from(lane.0)].push((stored.kind as u8, bytes.into()));
+    }
+}
+
+#[test]
+fn a_follower_keeps_no_lease_timers() {
+    let mut node = following(None);
+    let grant = redo::Control::Grant { lease: LeaseId(7), ttl_s: 60 };
+    node.engines[0].change_control(grant, None, &mut Effects::default());
+    let coordinator = node.engines[0].coordinator.as_ref().expect("on the core of lane 0");
+    assert_eq!(coordinator.leases.ends.clock.by_end().count(), 0, "nothing would remove them");
+}
+
+/// The leader resends them, or this member copies a checkpoint.
+#[test]
+fn a_follower_drops_entries_when_it_is_out_of_memory() {
+    let mut node = following(None);
+    let mut append = |limit, index, len| {
+        let Engine { core, backpressure, .. } = &mut node.engines[0];
+        backpressure.limit(core, limit);
+        let entry = Entry { index, term: 5, data: vec![0; len].into(), ..Entry::default() };
+        let message = RaftMessage {
+            msg_type: MessageType::MsgAppend,
+            from: LEADER,
+            to: 1,
+            term: 5,
+            index: index - 1,
+            log_term: if index > 1 { 5 } else { 0 },
+            entries: vec![entry].into(),
+            ..RaftMessage::default()
+        };
+        node.hear(LEADER, PeerMessage::Raft(LaneId(0), message));
+        node.engines[0].core.lanes[0].group.last_index()
+    };
+    assert_eq!(append(Some(0), 1, 10_000), 0);
+    assert_eq!(append(Some(0), 1, 100), 1, "a new leader needs small ones");
+    assert_eq!(append(Some(10 << 20), 2, 10_000), 2);
+    assert_eq!(append(None, 3, 10_000), 3);
+}
+
+#[test]
+fn requests_that_run_locally_on_a_follower_do_not_time_out() {
+    let mut node = following(None);
+    let id = node.send(0, Request::Checkpoint);
+    node.settle();
+    let build = node.build.take().expect("a checkpoint");
+    for _ in 0..100 {
+        node.tick(100);
+    }
+    assert!(!node.answers.contains_key(&id), "it is still being built");
+    node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
+    node.settle();
+    assert!(node.answers.remove(&id).expect("a reply").is_ok());
+}
+
+/// Its control state shows a downgrade, but its log still receives entries from before that.
+#[test]
+fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
+    let mut node = starting(None);
+    let core = &mut node.engines[0].core;
+    core.releases.insert(1, Release::from_number(Release::default().number() + 1));
+    core.control.version.downgrade = Downgrade::Written;
+    let has_newer_formats_after_checkpoint = |node: &mut Node| {
+        node.tick(0);
+        let build = node.build.take().expect("a checkpoint");
+        node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
+        node.settle();
+        node.engines[0].stats().has_newer_formats
+    };
+    node.order.ask_checkpoint();
+    assert!(has_newer_formats_after_checkpoint(&mut node));
+    node.receive_leader_frontier();
+    assert!(!has_newer_formats_after_checkpoint(&mut node));
+    // The operator requests the downgrade again. Both records take effect between two ticks.
+    for downgrade in [Downgrade::Begun, Downgrade::Written] {
+        let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
+        let version = redo::Control::Version(version);
+        node.engines[0].change_control(version, None, &mut Effects::default());
+    }
+    assert!(node.engines[0].stats().has_newer_formats);
+}
+
+/// Core 0 stalled just before telling core 1 to serve.
+#[test]
+fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
+    let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
+    let (mut data, revision) = (Vec::new(), Revision(2));
+    let writes = vec![redo::Write { key: "x".into(), change: redo::Change::Delete }];
+    redo::encode(&mut data, &redo::Record::Write { revision, writes }, Release::OLDEST);
+    let entries = vec![Entry { index: 1, term: 7, data: data.into(), ..Entry::default() }].into();
+    let (msg_type, from, to) = (MessageType::MsgAppend, LEADER, 1);
+    let append = RaftMessage { msg_type, from, to, term: 7, commit: 1, entries, ..<_>::default() };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(1), append));
+    node.lead_too_late(6);
+    // Core 1 sent later entries before it started serving, and they only arrive now.
+    let piece = vec![crate::lane::Committed { index: 3, term: 7, data: Bytes::new() }].into();
+    let message = epoch::Message::Committed { lane: LaneId(1), piece }.into();
+    node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
+    let (commits, replicated) = ([0, 1].into(), [0; 2].into());
+    let frontier = Frontier { epoch: 7, at: revision, commits, replicated };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    assert_eq!(node.order.watermark(), revision);
+}
+
+#[test]
+fn a_read_interrupted_by_an_epoch_change_is_restarted() {
+    let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
+    let (at, zeros) = (node.order.watermark(), Arc::<[u64]>::from([0; 2]));
+    let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    let read = pb::RangeRequest { serializable: true, ..everything() };
+    let id = node.send(1, Request::Range(read));
+
+    // Core 0 has already started serving when the read arrives.
+    node.lead_too_late(6);
+    assert!(node.answers.remove(&id).is_some_and(|answer| answer.is_ok()));
+}
+
+#[test]
+fn a_follower_retries_a_request_that_the_leader_rejected() {
+    let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
+    let read = Request::Range(everything());
+    let behind = Error::Auth(cored_store::auth::Refusal::OldRevision);
+    for (request, sent, error) in [
+        (put.clone(), put, Error::NoLeader),
+        (read.clone(), Request::ReadIndex, Error::NoLeader),
+        (read, Request::ReadIndex, behind),
+    ] {
+        let mut node = following(None);
+        node.send(0, request);
+        let (_, asker, first) = node.forwarded();
+        assert_eq!(first, sent);
+        // The leader is not serving on all cores yet, or has newer users.
+        node.hear(LEADER, PeerMessage::Answered { asker, answer: Err(error) });
+        node.send(0, Request::Range(everything()));
+        assert!(node.sent.is_empty(), "not before the next tick");
+        node.tick(100);
+        assert!(node.sent.iter().any(|(to, message)| {
+            *to == LEADER
+                && matches!(message, PeerMessage::Forward { request, .. } if *request == sent)
+        }));
+    }
+}
+
+#[test]
+fn a_follower_with_a_corrupt_block_requests_the_alarm_and_a_peers_checkpoint() {
+    let mut before = Node::new(1, 1);
+    before.put(0, "a", "value");
+    before.send(0, Request::Checkpoint);
+    before.settle();
+    let base = build_damaged_image(&mut before);
+    let mut node = following(Some(base));
+    node.tick(100);
+    assert_eq!((node.corrupt, &node.repairs[..]), (0, &[][..]), "the block was not read yet");
+
+    let read = pb::RangeRequest { serializable: true, ..everything() };
+    assert_eq!(node.range(0, read).err(), Some(Error::Corrupt));
+    node.tick(100);
+    assert_eq!((node.corrupt, &node.repairs[..]), (1, &[LEADER][..]));
+    assert!(node.notes.iter().any(|note| matches!(note, Note::Corrupt { .. })));
+    node.tick(100);
+    assert_eq!((node.corrupt, node.repairs.len()), (1, 1), "not in every turn");
+    for _ in 0..200 {
+        node.tick(100);
+    }
+    assert_eq!(node.corrupt, 3, "the alarm is still not raised");
+    assert!(node.repairs.contains(&3), "the leader's checkpoint may be corrupt too");
+}
+
+#[test]
+fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
+    let mut before = two();
+    let revisions = ["1", "2", "3"].map(|value| before.put(1, "x", value));
+    let [_, second, third] = revisions.map(Revision);
+    let compact = Request::Compact { revision: third.0, physical: false };
+    before.ask(0, compact).expect("a compaction");
+    let lanes = before.engines.iter().flat_map(|engine| &engine.core.lanes);
+    let commits: Arc<[u64]> = lanes.map(|state| state.group.last_index()).collect();
+    let (epoch, replicated) = (before.order.epoch(), vec![0; 2].into());
+    let frontier = |at| {
+        let (commits, replicated) = (Arc::clone(&commits), Arc::clone(&replicated));
+        PeerMessage::Frontier(Frontier { epoch, at, commits, replicated })
+    };
+    // Otherwise the member would apply the committed entries without waiting for a leader.
+    clear_commit_indexes(&mut before.log);
+    let mut node = Node::start_among(three(), 2, 2, before.log, None);
+    node.hear(LEADER, frontier(second));
+    assert_eq!(node.order.watermark(), second);
+
+    // Core 0 starts a checkpoint at the second revision, but its message has not reached core 1
+    // yet.
+    node.order.ask_checkpoint();
+    node.turn(0, Vec::new());
+    node.turn(1, Vec::new());
+    node.turn(0, vec![Input::Peer(LEADER, frontier(third))]);
+    let freeze = node.mesh[1].pop_back().expect("a message");
+    assert!(
+        matches!(freeze.1.message, Message::Checkpoint(checkpoint::Message::Freeze { at }) if at == second),
+        "{freeze:?}"
+    );
+    // Meanwhile both cores apply the third revision, and core 1 learns of the compaction.
+    node.settle();
+    assert_eq!(node.order.watermark(), third);
+    assert_eq!(node.engines[1].core.control.compacted, third);
+    node.mesh[1].push_back(freeze);
+    node.settle();
+    assert_eq!(node.build.expect("a checkpoint").at, second);
+}
+
+#[test]
+fn a_member_that_has_only_heard_of_a_removal_does_not_tell_the_removed_one() {
+    let mut node = following(None);
+    let remaining = three().members.into_iter().filter(|member| member.id != 3).collect();
+    let changed = Configuration { version: 1, members: remaining, ..three() };
+    node.hear(LEADER, PeerMessage::Members(Arc::new(changed)));
+    node.hear(3, PeerMessage::Members(Arc::new(three())));
+    // Its log does not have the new membership, so after a restart it would need member 3's vote
+    // again.
+    assert!(node.sent.iter().all(|(to, _)| *to != 3), "{:?}", node.sent);
+}
+
+#[test]
+fn a_new_member_is_not_removed_by_a_membership_from_before_it_was_added() {
+    let list = Configuration { version: 2, ..three() };
+    let mut node = Node::start_among(list, 1, 1, vec![Vec::new()], None);
+    let without_it = |version| {
+        let members = three().members.split_off(1);
+        let list = Configuration { version, members, birth: 7, ..Configuration::default() };
+        PeerMessage::Members(Arc::new(list))
+    };
+    node.hear(3, without_it(1));
+    assert!(!node.is_removed, "member 3 has not heard of it yet");
+    node.hear(3, without_it(3));
+    assert!(node.is_removed);
+}
+
+#[test]
+fn a_leader_changes_its_quorum_only_by_its_own_log() {
+    let mut node = following(None);
+    let members = three().members.into_iter().filter(|member| member.id != 3).collect();
+    let newer = Arc::new(Configuration { version: 1, members, ..three() });
+    node.engines[0].core.lead(5);
+    node.turn(0, vec![Input::Peer(3, PeerMessage::Members(Arc::clone(&newer)))]);
+    node.settle();
+    node.engines[0].core.follow();
+    assert_eq!(node.engines[0].core.members.configuration.version, 0);
+    node.hear(3, PeerMessage::Members(newer));
+    assert_eq!(node.engines[0].core.members.configuration.version, 1, "it follows now");
+}
+
+#[test]
+fn a_mismatched_reply_leaves_the_outcome_unknown() {
+    let mut node = following(None);
+    let id = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
+    let (_, asker, _) = node.forwarded();
+    let answer = Ok(Answer { revision: node.order.watermark(), reply: Reply::Done });
+    node.hear(LEADER, PeerMessage::Answered { asker, answer });
+    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Timeout));
+}
+
+#[test]
+fn a_reply_that_arrives_after_its_epoch_has_ended_is_dropped() {
+    let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
+    let (epoch, id) = (5, RequestId::of_member(7));
+    node.engines[1].core.lead(epoch);
+    node.engines[1].core.answers.confirming.add(id, &Request::ReadIndex);
+    let answer = Ok(Answer { revision: Revision::FIRST, reply: Reply::Done });
+    for message in
+        [epoch::Message::Ended { epoch }.into(), requests::Message::Answer { id, answer }.into()]
+    {
+        node.mesh[1].push_back((CoreId(0), CoreMessage { epoch, message }));
+    }
+    node.turn(1, Vec::new());
+    assert!(node.answers.is_empty(), "no quorum has confirmed that this member led");
+}
+
+#[test]
+fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
+    let mut node = following(None);
+    let id = RequestId::of_member(7);
+    let asker = Asker { session: 9, core: CoreId(0), id };
+    node.hear(3, PeerMessage::Forward { asker, request: Request::HashKv { revision: 0 } });
+    // It first asks the leader for a confirmed revision.
+    let (to, question, request) = node.forwarded();
+    assert_eq!((to, request), (LEADER, Request::ReadIndex));
+    let answer = Ok(Answer { revision: node.order.watermark(), reply: Reply::Done });
+    node.hear(LEADER, PeerMessage::Answered { asker: question, answer });
+    let Some((3, PeerMessage::Answered { asker: answered, answer })) = node.sent.pop() else {
+        panic!("no response")
+    };
+    assert_eq!(answered, asker);
+    assert!(matches!(answer.expect("a digest").reply, Reply::Hash { .. }));
+
+    let put = pb::PutRequest { key: "a".into(), ..Default::default() };
+    node.hear(3, PeerMessage::Forward { asker, request: Request::Put(put) });
+    let refused = node.sent.pop();
+    let refused = refused.is_some_and(|(_, message)| {
+        matches!(message, PeerMessage::Answered { answer: Err(Error::NoLeader), .. })
+    });
+    assert!(refused, "only the leader accepts anything else");
+}
+
+#[test]
+fn a_peer_digest_request_completes_or_times_out() {
+    let mut node = following(None);
+    let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000 };
+    let id = node.send(0, want.clone());
+    let (to, asker, request) = node.forwarded();
+    assert_eq!((to, request), (3, Request::HashKv { revision: 4 }));
+    let reply = Reply::Hash { hash: 8, compact_revision: -1, hash_revision: 4 };
+    let answer = Ok(Answer { revision: Revision(5), reply });
+    node.hear(3, PeerMessage::Answered { asker, answer });
+    let answer = node.answers.remove(&id).expect("a reply").expect("a digest");
+    assert_eq!(answer.revision, Revision(5));
+
+    let lost = node.send(0, want.clone());
+    node.turn(0, vec![Input::PeerGone(3)]);
+    assert_eq!(node.answers.remove(&lost).expect("a reply").err(), Some(Error::Timeout));
+    let late = node.send(0, want);
+    node.tick(999);
+    assert!(!node.answers.contains_key(&late));
+    node.tick(1);
+    assert_eq!(node.answers.remove(&late).expect("a reply").err(), Some(Error::Timeout));
+}
+
+#[test]
+fn a_member_elected_just_before_shutdown_transfers_leadership() {
+    let mut node = following(None);
+    node.engines[0].core.lead(5);
+    node.turn(0, vec![Input::Stop]);
+    let coordinator = node.engines[0].coordinator.as_ref().expect("on the core of lane 0");
+    assert!(!coordinator.leading.transfer.is_idle());
+}
+
+#[test]
+fn the_cluster_version_is_not_upgraded_while_a_member_is_down() {
+    let mut node = following(None);
+    let Engine { core, coordinator, .. } = &mut node.engines[0];
+    let next = Release::from_number(Release::default().number() + 1);
+    core.releases = (1..=3).map(|member| (member, next)).collect();
+    let leading = &mut coordinator.as_mut().expect("on the core of lane 0").leading;
+    leading.version.tick(core, &mut leading.records);
+    assert!(!core.lanes[0].proposals.has_batch(), "it may come back with the older release");
+}
+
+#[test]
+fn requests_on_all_cores_fail_early_when_one_log_stalls() {
+    let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
+    let (at, zeros) = (node.order.watermark(), Arc::<[u64]>::from([0; 2]));
+    let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    let id = node.send(1, Request::Range(everything()));
+    let (_, asker, _) = node.forwarded();
+    let answer = Ok(Answer { revision: at.next(), reply: Reply::Done });
+    node.turn(1, vec![Input::Peer(LEADER, PeerMessage::Answered { asker, answer })]);
+    // Core 0's disk has stalled, so it cannot log this revision.
+    node.order.note_hang(900);
+    node.tick(999);
+    assert!(!node.answers.contains_key(&id));
+    node.tick(1);
+    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Timeout));
+}
+
+#[test]
+fn a_learner_that_lags_in_another_lane_is_not_promoted() {
+    let mut list = three();
+    list.members[2].is_learner = true;
+    let mut node = Node::start_among(list, 2, 2, vec![Vec::new(); 2], None);
+    let mut promote = |behind: &[u64]| {
+        let members = behind.iter().copied().collect();
+        let message = transfer::Message::Behind { core: CoreId(1), members }.into();
+        node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
+        node.turn(0, Vec::new());
+        refusal(&mut node, MemberChange::Promote(3)).1
+    };
+    assert_eq!(promote(&[3]), MemberError::LearnerNotReady);
+    assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "the others do not respond");
+}
+
+/// A leader that is being removed forwards that request to its successor immediately.
+#[test]
+fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
+    let (ticks, error) = refusal(&mut starting(None), MemberChange::Remove(LEADER));
+    assert_eq!((ticks, error), (ELECTION_TICKS + 1, MemberError::NotEnoughStarted));
+}
+
+/// Requests a change as if this member had just become leader and no peer responds. Returns after
+/// how many ticks it is rejected, and why.
+fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
+    let Engine { core, coordinator, .. } = &mut node.engines[0];
+    let (id, mut fx) = (RequestId::of_member(7), Effects::default());
+    let members = &mut coordinator.as_mut().expect("on the core of lane 0").leading.members;
+    members.change(core, Origin { core: CoreId(0), id }, change, &mut fx);
+    for ticks in 0..100 {
+        if let Some((_, Err(Error::Member(error)))) = fx.answers.pop() {
+            return (ticks, error);
+        }
+        core.lanes[0].update_replicated(0);
+        members.proceed(core, &mut fx);
+    }
+    panic!("the change was not rejected");
+}
+
+/// Advances one Raft tick and returns whether the member campaigned.
+fn stands(node: &mut Node) -> bool {
+    node.tick(100);
+    std::mem::take(&mut node.has_stood)
+}
+
+/// A pre-vote request from a member whose last entry in lane 0 is `last`.
+fn pre_vote(from: u64, to: u64, last: Cut) -> PeerMessage {
+    let (msg_type, Cut { index, term: log_term }) = (MessageType::MsgRequestPreVote, last);
+    let term = log_term + 1;
+    let message = RaftMessage { msg_type, from, to, term, index, log_term, ..Default::default() };
+    PeerMessage::Raft(LaneId(0), message)
+}
+
+#[test]
+fn a_starting_member_without_a_leader_campaigns_before_the_election_timeout() {
+    let mut node = starting(None);
+    assert_eq!([(); 4].map(|()| stands(&mut node)), [false, false, true, true]);
+    node.turn(0, vec![Input::Stop]);
+    assert!(!stands(&mut node), "it would not lead for long");
+}
+
+#[test]
+fn a_member_campaigns_early_if_its_log_is_ahead_of_the_candidates() {
+    let mut before = two();
+    before.put(0, "a", "a");
+    let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
+    let last = node.engines[0].core.lanes[0].group.last();
+    // The member hears from a leader once after startup, and then never again.
+    let (msg_type, term) = (MessageType::MsgHeartbeat, last.term);
+    let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term, ..Default::default() };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
+    assert!(!stands(&mut node));
+    node.engines[0].lose(LaneId(0));
+    node.hear(3, pre_vote(3, 1, last));
+    assert!(!stands(&mut node), "the other one can be elected");
+    node.hear(3, pre_vote(3, 1, Cut { index: last.index - 1, ..last }));
+    assert_eq!([(); 2].map(|()| stands(&mut node)), [true, false]);
+}
+
+#[test]
+fn a_lagging_member_lets_others_campaign_first() {
+    let mut node = following(None);
+    let frontier = Frontier {
+        epoch: 5,
+        at: node.order.watermark().next(),
+        commits: [9].into(),
+        replicated: [0].into(),
+    };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    node.tick(999);
+    assert!(!node.engines[0].core.lanes[0].group.stands_late());
+    node.tick(1);
+    assert!(node.engines[0].core.lanes[0].group.stands_late());
+}

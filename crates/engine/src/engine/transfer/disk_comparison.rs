@@ -1,0 +1,127 @@
+//! Detects on the leader whether its disk has stalled or is much slower than the other voters'
+//! disks.
+//!
+//! A follower acknowledges an entry once it is durable there. The leader therefore compares its own
+//! write latency with the time until a quorum of the *other* voters acknowledges the same entry.
+//! That quorum could commit writes without this member, but this member acknowledges a write only
+//! once it is on its own disk.
+//!
+//! ```text
+//! entry  logged     a quorum of the others   durable here
+//!    70    0 ms                       2 ms         330 ms   slow: another member should lead
+//!    71  400 ms                     740 ms         735 ms   all disks are slow: nobody is better
+//!    72  800 ms                     802 ms              -   after an election timeout: the disk has stalled
+//! ```
+
+use cored_store::types::CoreId;
+
+use super::Message;
+use crate::engine::{Core, Effects, LaneState};
+use crate::lane::Group;
+
+/// An entry counts as slow if the local disk takes at least `SLOWER_TIMES` as long as the others
+/// and at least `SLOWER_MS` longer.
+const SLOWER_TIMES: u64 = 4;
+const SLOWER_MS: u64 = 50;
+
+/// Minimum interval between two comparisons.
+const COMPARE_MS: u64 = 100;
+
+/// The disk counts as slow once recent slow entries outnumber the others by this many. A few slow
+/// writes are just noise.
+const SLOW_ENTRIES: u32 = 10;
+
+#[derive(Default)]
+pub struct DiskComparison {
+    compared: Option<ComparedEntry>,
+    next_ms: u64,
+    /// Slow entries minus the others, between 0 and [`SLOW_ENTRIES`].
+    slow_entries: u32,
+    /// The other voters that acknowledged the last slow entry first.
+    faster: Vec<u64>,
+}
+
+/// A sampled entry that is logged but not yet durable locally.
+struct ComparedEntry {
+    /// Its lane's position in [`Core::lanes`].
+    lane_index: usize,
+    index: u64,
+    /// The turn in which it was logged.
+    turn: u64,
+    logged_ms: u64,
+    /// How long a quorum of the other voters took.
+    others_ms: Option<u64>,
+}
+
+impl DiskComparison {
+    /// Samples an entry that this leader logged in this turn, if a comparison is due.
+    pub fn logged(&mut self, lane_index: usize, index: u64, turn: u64, now_ms: u64) {
+        if self.compared.is_none() && now_ms >= self.next_ms {
+            let (logged_ms, others_ms) = (now_ms, None);
+            self.compared = Some(ComparedEntry { lane_index, index, turn, logged_ms, others_ms });
+        }
+    }
+
+    /// Called every turn, after processing the peers' acknowledgements.
+    pub fn observe(&mut self, core: &Core) {
+        if let Some(entry) = &mut self.compared
+            && entry.others_ms.is_none()
+            && let Some(others) =
+                quorum_with(core, &core.lanes[entry.lane_index].group, entry.index)
+        {
+            entry.others_ms = Some(core.now_ms() - entry.logged_ms);
+            self.faster = others;
+        }
+    }
+
+    /// Called when all records up to and including `turn` are durable locally.
+    pub fn persisted(&mut self, turn: u64, now_ms: u64) {
+        let Some(entry) = self.compared.take_if(|entry| entry.turn <= turn) else { return };
+        self.next_ms = now_ms + COMPARE_MS;
+        let own_ms = now_ms - entry.logged_ms;
+        let is_slow = entry.others_ms.is_some_and(|others_ms| {
+            own_ms >= SLOWER_TIMES * others_ms && own_ms >= others_ms + SLOWER_MS
+        });
+        self.slow_entries = match is_slow {
+            true => (self.slow_entries + 1).min(SLOW_ENTRIES),
+            false => self.slow_entries.saturating_sub(1),
+        };
+    }
+
+    /// Notifies the coordinator if another member should lead. Called on every Raft tick. `hangs`
+    /// is set if no write has completed within an election timeout.
+    pub fn tick(&self, core: &mut Core, hangs: bool, fx: &mut Effects) {
+        let leading = |state: &&LaneState| state.group.is_leader();
+        let mut lanes = core.lanes.iter().filter(leading);
+        let found = if hangs {
+            lanes.find_map(|LaneState { group, .. }| {
+                let faster = quorum_with(core, group, group.durable_index() + 1)?;
+                Some(Message::DiskBehind { term: group.term(), hangs: true, faster })
+            })
+        } else if self.slow_entries == SLOW_ENTRIES {
+            let term = lanes.next().map(|state| state.group.term());
+            let faster = self.faster.clone();
+            term.map(|term| Message::DiskBehind { term, hangs: false, faster })
+        } else {
+            None
+        };
+        if let Some(message) = found {
+            core.send(CoreId(0), message, fx);
+        }
+    }
+
+    /// Called when the epoch ends.
+    pub fn leave(&mut self) {
+        *self = DiskComparison::default();
+    }
+}
+
+/// The other voters that have the entry at `index`, if they form a quorum without this member.
+fn quorum_with(core: &Core, group: &Group, index: u64) -> Option<Vec<u64>> {
+    let has_it =
+        |(member, matched): &(u64, u64)| *matched >= index && core.members.is_voter(*member);
+    let others = || group.followers().filter(has_it);
+    // Count first, so that the common case does not allocate.
+    (others().count() >= core.members.quorum())
+        .then(|| others().map(|(member, _)| member).collect())
+}

@@ -1,0 +1,101 @@
+//! Leadership transfer, on an operator's request, at shutdown, or because of a slow disk. No
+//! request fails unless it takes too long to drain. The cores exchange these messages:
+//!
+//! ```text
+//! message        sender     when
+//! HoldRequests   core 0     the transfer starts: all cores hold new requests back
+//! Drained        each core  it has replied to all earlier requests
+//! ```
+//!
+//! When all cores have drained, or after a second, core 0 tells another voter to campaign
+//! immediately and steps down. The epoch ends as usual (R6), and each core forwards its held
+//! requests to the new leader.
+//!
+//! A transfer is never cancelled: requests forwarded meanwhile were rejected, and their senders
+//! only retry in a new epoch.
+//!
+//! If a disk write or [a core](silent_cores) has stalled, requests cannot complete, so core 0 steps
+//! down immediately without draining.
+
+pub mod director;
+pub mod disk_comparison;
+pub mod silent_cores;
+
+use std::collections::BTreeSet;
+
+use cored_store::types::CoreId;
+
+use crate::engine::coordinator::Leadership;
+use crate::engine::{Core, Effects, Engine};
+
+#[derive(Debug)]
+pub enum Message {
+    /// A transfer is starting. The receiver holds back new requests and reports when all others
+    /// have been replied to (R6).
+    HoldRequests,
+    /// The sender has replied to all requests that it is not holding back.
+    Drained,
+    /// To the coordinator, which leads in `term`: this member's disk is much slower than those of a
+    /// quorum of the other voters.
+    DiskBehind {
+        term: u64,
+        /// Whether no write has completed within an election timeout.
+        hangs: bool,
+        /// The voters with faster disks.
+        faster: Vec<u64>,
+    },
+    /// To the coordinator: these members lag far behind in the lanes of `core`, so they could not
+    /// take over quickly.
+    Behind { core: CoreId, members: BTreeSet<u64> },
+}
+
+impl Message {
+    pub fn is_of_epoch(&self) -> bool {
+        matches!(self, Message::HoldRequests | Message::Drained | Message::Behind { .. })
+    }
+}
+
+pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
+    match message {
+        Message::HoldRequests => {
+            engine.core.answers.hold_requests();
+            engine.core.want_turn();
+        }
+        Message::Drained => engine.coordinate(|it, core| it.leading.transfer.core_drained(core)),
+        Message::DiskBehind { term, hangs, faster } => engine.coordinate(|it, core| {
+            it.leading.transfer.disk_behind(core, term, hangs, &faster, fx);
+        }),
+        Message::Behind { core, members } => _ = engine.core.note_behind(core, &members),
+    }
+}
+
+/// Breaks ties between equally suitable successors. The choice varies by term, in case one of them
+/// has a fault that only shows when it leads.
+pub fn tie_breaker(member: u64, term: u64) -> u64 {
+    (member ^ term).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// Reports lagging members to the coordinator. Called on each of the leader's Raft ticks.
+pub fn tell_behind(core: &mut Core, fx: &mut Effects) {
+    let is_far_behind = |member: &u64| !core.lanes.iter().all(|it| it.group.has_caught_up(*member));
+    let members: BTreeSet<u64> = core.members.others().filter(is_far_behind).collect();
+    if core.note_behind(core.id, &members) {
+        core.send(CoreId(0), Message::Behind { core: core.id, members }, fx);
+    }
+}
+
+impl Engine {
+    /// Advances a leadership transfer, which waits for all cores to drain their requests.
+    pub(in crate::engine) fn continue_transfer(&mut self, fx: &mut Effects) {
+        if self.core.answers.finish_draining() {
+            self.core.send(CoreId(0), Message::Drained, fx);
+            self.run_local(fx);
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            let Leadership { transfer, disks, .. } = &mut coordinator.leading;
+            if transfer.proceed(&mut self.core, disks, fx) {
+                self.run_local(fx);
+            }
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Connects this core's watch hub to the shards. The hub owns the watch streams of the core's
+//! clients and requests their events from the shards.
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Principal;
+use cored_store::types::{CoreId, KeyRange, Revision};
+use cored_store::watch::{Action, Counts, Hub, Matched, Now, StreamId, WatchInput, WatcherId};
+use pb::watch_request::RequestUnion;
+
+use super::Engine;
+use crate::engine::core::Core;
+use crate::engine::reads::merging::WatcherRead;
+use crate::engine::reads::sharded::{ShardedReads, WatcherResult};
+use crate::engine::turn::Effects;
+
+/// Messages between shards and watch hubs. Valid in every epoch.
+#[derive(Debug)]
+pub enum Message {
+    /// Events for the receiver's watchers.
+    Events(Vec<Matched>),
+    /// Removes a watcher from all of the receiver's shards.
+    Unregister { watcher: WatcherId },
+}
+
+pub(super) fn receive(engine: &mut Engine, message: Message) {
+    match message {
+        Message::Events(events) => engine.watches.matched(&engine.core, events),
+        Message::Unregister { watcher } => {
+            let lanes = engine.core.lanes.iter_mut();
+            lanes.for_each(|state| state.shard.registry().remove(watcher));
+        }
+    }
+}
+
+/// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
+const CORRUPT: &str = "etcdserver: corrupt cluster";
+
+/// The cancel reason if a client loses read permission: etcd's text for rejecting a new watcher.
+const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+
+/// The watch streams of this core's clients.
+pub(super) struct Watches {
+    hub: Hub,
+    /// Stream inputs that arrived before this core could serve clients.
+    early: Vec<(StreamId, WatchInput)>,
+}
+
+fn hub_now(core: &Core, watermark: Revision) -> Now {
+    Now { watermark, compacted: core.control.compacted, now_ms: core.now_ms() }
+}
+
+impl Watches {
+    pub(super) fn new(hub: Hub) -> Watches {
+        Watches { hub, early: Vec::new() }
+    }
+
+    /// Passes events from the shards to the hub.
+    fn matched(&mut self, core: &Core, events: Vec<Matched>) {
+        let large = events.iter().filter(|matched| matched.event.is_placeholder());
+        let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
+        pins.for_each(|pin| self.hub.pin(pin));
+        self.hub.matched(events);
+    }
+
+    /// The lowest watermark at which the hub has something to send; see [`Hub::awaits`].
+    pub(super) fn awaits(&self) -> Option<Revision> {
+        self.hub.awaits()
+    }
+
+    /// See [`Hub::counts`].
+    pub(super) fn counts(&self) -> Counts {
+        self.hub.counts()
+    }
+
+    pub(super) fn sent_events(&self) -> u64 {
+        self.hub.sent_events()
+    }
+
+    /// Handles an input from a client's watch stream.
+    pub(super) fn input(
+        &mut self,
+        core: &mut Core,
+        reads: &mut ShardedReads,
+        stream: StreamId,
+        input: WatchInput,
+        fx: &mut Effects,
+    ) {
+        if !core.is_open() {
+            // This core does not know the current revision yet.
+            if let WatchInput::Close = input {
+                return self.early.retain(|(other, _)| *other != stream);
+            }
+            return self.early.push((stream, input));
+        }
+        let now = hub_now(core, core.order.watermark());
+        // A negative revision is rejected before the client is authenticated.
+        let creates = matches!(
+            &input,
+            WatchInput::Request(pb::WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create))
+            }) if create.start_revision >= 0
+        ) || self.hub.has_later(stream);
+        let mut actions = Vec::new();
+        self.hub.input(stream, input, now, &mut actions);
+        self.carry_out(core, reads, actions, fx);
+        // Users and roles may have changed since the permission check.
+        let auth = &core.control.auth;
+        if creates && auth.is_enabled() && self.hub.identified_at(stream) != Some(auth.revision()) {
+            self.check_permissions(core, reads, fx);
+        }
+    }
+
+    /// Cancels the watchers whose clients may no longer read their keys. Called when permissions
+    /// are revoked.
+    pub(super) fn check_permissions(
+        &mut self,
+        core: &mut Core,
+        reads: &mut ShardedReads,
+        fx: &mut Effects,
+    ) {
+        let auth = &core.control.auth;
+        let mut actions = Vec::new();
+        let may_go_on = |by: Option<&Principal>, range: &KeyRange| auth.may_go_on(by, range);
+        self.hub.cancel_forbidden(may_go_on, DENIED, &mut actions);
+        self.carry_out(core, reads, actions, fx);
+    }
+
+    /// Starts serving clients and processes the deferred stream inputs. Idempotent.
+    pub(super) fn open(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
+        if core.is_open() {
+            return;
+        }
+        core.open(fx);
+        for (stream, input) in std::mem::take(&mut self.early) {
+            self.input(core, reads, stream, input, fx);
+        }
+    }
+
+    /// Sends the events up to the watermark from the start of this turn, all of which were in this
+    /// core's queue by then (R11).
+    pub(super) fn advance(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
+        if !core.is_open() {
+            return;
+        }
+        self.hub.set_term(core.term());
+        let now = hub_now(core, core.turn_watermark());
+        let mut actions = Vec::new();
+        self.hub.advance(now, &mut actions);
+        self.carry_out(core, reads, actions, fx);
+    }
+
+    /// Passes the result of a read to the hub.
+    pub(super) fn read_done(
+        &mut self,
+        core: &mut Core,
+        reads: &mut ShardedReads,
+        result: WatcherResult,
+        fx: &mut Effects,
+    ) {
+        let Some((watcher, read)) = result else { return };
+        let mut actions = Vec::new();
+        match read {
+            WatcherRead::History(events, next) => {
+                self.hub.history(watcher, events, next, &mut actions);
+            }
+            WatcherRead::Registered(events) => self.hub.registered(watcher, events, &mut actions),
+            WatcherRead::TooFar => self.hub.too_far(watcher, &mut actions),
+            WatcherRead::Compacted(at) => self.hub.compacted(watcher, at, &mut actions),
+            WatcherRead::Corrupt => self.hub.unreadable(watcher, CORRUPT, &mut actions),
+        }
+        self.carry_out(core, reads, actions, fx);
+    }
+
+    fn carry_out(
+        &mut self,
+        core: &mut Core,
+        reads: &mut ShardedReads,
+        actions: Vec<Action>,
+        fx: &mut Effects,
+    ) {
+        for action in actions {
+            match action {
+                Action::Register { watcher, range, from, prev_kv, pin } => {
+                    let result =
+                        reads.begin_register(core, watcher, &range, (from, prev_kv, pin), fx);
+                    self.read_done(core, reads, result, fx);
+                }
+                Action::Unregister { watcher } => {
+                    core.send_to_all(|| Message::Unregister { watcher }, fx);
+                }
+                Action::History { watcher, range, from, prev_kv, max_bytes, pin } => {
+                    let what = (from, prev_kv, max_bytes, pin);
+                    let result = reads.begin_history(core, watcher, &range, what, fx);
+                    self.read_done(core, reads, result, fx);
+                }
+                Action::Send { stream, bytes } => fx.watch.push((stream, bytes)),
+            }
+        }
+    }
+
+    /// Removes everything above revision `at`, because it may become void.
+    pub(super) fn drop_above(&mut self, at: Revision) {
+        self.hub.drop_above(at);
+    }
+
+    /// Sends the events of applied writes to the cores whose clients watch the keys.
+    pub(super) fn send_events(&mut self, core: &mut Core, fx: &mut Effects) {
+        let mut per_core: Vec<Vec<Matched>> = Vec::new();
+        for (to, matched) in core.outgoing.events.drain(..) {
+            let at = usize::from(to.0);
+            if per_core.len() <= at {
+                per_core.resize_with(at + 1, Vec::new);
+            }
+            per_core[at].push(matched);
+        }
+        for (to, events) in (0..).map(CoreId).zip(per_core) {
+            if events.is_empty() {
+                continue;
+            }
+            if to == core.id {
+                self.matched(core, events);
+            } else {
+                core.post(to, Message::Events(events), fx);
+            }
+        }
+    }
+}

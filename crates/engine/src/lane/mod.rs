@@ -1,0 +1,575 @@
+//! A lane: a raft-rs group whose `Ready` is translated into plain effects.
+//!
+//! The group never blocks. It returns [`Stored`] records for the caller to write to the log, and
+//! the caller reports them durable with [`Group::persisted`]. Entry contents are opaque to it.
+//!
+//! All lanes of a cluster share the same voters, leader and term (R4). Lane 0 holds ordinary Raft
+//! elections ([`Group::tick`], [`Group::campaign`]). Its leader then fetches the entries it is
+//! missing in the other lanes ([`Group::append_missing`]) and campaigns there in the same term
+//! ([`Group::campaign_in`]).
+
+mod doubt;
+mod log;
+mod retain;
+mod text;
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use cored_store::redo::Configuration;
+use cored_store::types::LaneId;
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, HardState, Message,
+    MessageType,
+};
+use raft::{CAMPAIGN_TRANSFER, Config, INVALID_ID, RawNode, StateRole};
+
+use doubt::Checked;
+pub use raft::eraftpb::Message as RaftMessage;
+
+pub use doubt::Contradiction;
+pub use log::{
+    Cut, Damaged, HEAD_BYTES, Recovered, Stored, StoredKind, entry_index, record_sequence,
+};
+pub use retain::Retained;
+pub use text::describe;
+
+/// Minimum number of ticks without a leader before a voter campaigns.
+pub const ELECTION_TICKS: usize = 10;
+
+/// Limit on the committed entries in one `Ready`, to keep turns short after a restart.
+const COMMITTED_BYTES_MAX: u64 = 1 << 20;
+
+/// The cluster's members, by Raft ID.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Voters {
+    pub voters: Vec<u64>,
+    pub learners: Vec<u64>,
+}
+
+impl Voters {
+    #[must_use]
+    pub fn single(member: u64) -> Voters {
+        Voters { voters: vec![member], learners: Vec::new() }
+    }
+
+    #[must_use]
+    pub fn is_without(&self, member: u64) -> bool {
+        !self.voters.contains(&member) && !self.learners.contains(&member)
+    }
+}
+
+impl From<&Configuration> for Voters {
+    fn from(configuration: &Configuration) -> Voters {
+        let (learners, voters): (Vec<_>, Vec<_>) = configuration
+            .members
+            .iter()
+            .partition(|member| member.is_learner || configuration.joining.contains(&member.id));
+        let ids = |members: Vec<&pb::Member>| members.into_iter().map(|member| member.id).collect();
+        Voters { voters: ids(voters), learners: ids(learners) }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Committed {
+    pub index: u64,
+    pub term: u64,
+    /// A batch of redo records; empty for the entry that opens a term.
+    pub data: Bytes,
+}
+
+/// The effects a group produces in one turn.
+#[derive(Default, Debug)]
+pub struct Output {
+    /// Records to append to the log, in order. Once all are durable, call [`Group::persisted`] with
+    /// `ready`.
+    pub stored: Vec<Stored>,
+    /// The number of the latest `Ready` included in this output.
+    pub ready: Option<u64>,
+    /// Newly committed entries, in index order.
+    pub committed: Vec<Committed>,
+    /// Messages that can be sent immediately.
+    pub messages: Vec<Message>,
+    /// Messages that must wait until `ready` is durable.
+    pub after_persist: Vec<Message>,
+    /// The [`Group::confirm`] request numbers that a quorum has confirmed.
+    pub confirmed: Vec<u64>,
+    /// Members that need entries which are no longer in memory here.
+    pub behind: Vec<u64>,
+}
+
+/// A proposal was rejected, and nothing was appended.
+#[derive(Debug, thiserror::Error)]
+#[error("proposal rejected: this member does not lead the lane")]
+pub struct Refused;
+
+/// This member's replica in a lane's Raft group.
+pub struct Group {
+    lane: LaneId,
+    node: RawNode<log::Storage>,
+    /// The sequence number of this lane's last record, continuous across logs and restarts.
+    sequence: u64,
+    /// False if the hard state must be logged again. The log copies the latest hard state into each
+    /// new segment, but only if this process logged it.
+    has_stored: bool,
+    /// The latest commit index written to the log.
+    logged_commit: u64,
+    /// See [`Group::stand_late`].
+    stands_late: bool,
+}
+
+impl Group {
+    /// Creates member `id`'s replica from its recovered state, which is the default on first
+    /// startup.
+    ///
+    /// # Panics
+    /// If the recovered log is inconsistent (its checksums matched, so this is a bug rather than
+    /// disk corruption), or if the caller skipped [`Recovered::take_reset`].
+    #[must_use]
+    pub fn new(lane: LaneId, id: u64, voters: &Voters, recovered: Recovered) -> Group {
+        let (sequence, logged_commit) = (recovered.sequence, recovered.committed());
+        assert!(!recovered.begins_anew(), "recovery has logged the reset");
+        let config = Config {
+            id,
+            election_tick: ELECTION_TICKS,
+            max_election_tick: 3 * ELECTION_TICKS,
+            heartbeat_tick: 1,
+            check_quorum: true,
+            pre_vote: true,
+            max_inflight_msgs: 256,
+            max_size_per_msg: 1 << 20,
+            max_committed_size_per_ready: COMMITTED_BYTES_MAX,
+            // Requests are throttled before they take a revision (R3). If raft-rs dropped a
+            // proposal later, its revision would leave a gap.
+            max_uncommitted_size: raft::NO_LIMIT,
+            // Followers learn the commit index from the next entries, or through
+            // [`Group::commit_to`].
+            skip_bcast_commit: true,
+            ..Config::default()
+        };
+        let Voters { voters, learners } = voters.clone();
+        let state = ConfState { voters, learners, ..Default::default() };
+        let storage = log::Storage::new(state, recovered);
+        let quiet = slog::Logger::root(slog::Discard, slog::o!());
+        let node = RawNode::new(&config, storage, &quiet)
+            .expect("the configuration is valid and the log has been checked");
+        Group { lane, node, sequence, has_stored: false, logged_commit, stands_late: false }
+    }
+
+    #[must_use]
+    pub fn lane(&self) -> LaneId {
+        self.lane
+    }
+
+    /// Advances the election timer, or the leader's heartbeat timer, by one tick.
+    pub fn tick(&mut self) {
+        // raft-rs panics if the only voter wins before all its entries are durable.
+        if self.is_leader() || self.is_durable() {
+            // Derive the election timeout from term and member ID, so that members campaign at
+            // different times. raft-rs's own randomness would make simulation runs irreproducible.
+            let raft = &mut self.node.raft;
+            let mixed = (raft.term ^ raft.id.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let later = (mixed >> 32) as usize % ELECTION_TICKS
+                + if self.stands_late { ELECTION_TICKS } else { 0 };
+            raft.set_randomized_election_timeout(ELECTION_TICKS + later);
+            self.node.tick();
+        }
+    }
+
+    /// If `late`, this member should not lead, and campaigns only after all others have had the
+    /// chance.
+    pub fn stand_late(&mut self, late: bool) {
+        self.stands_late = late;
+    }
+
+    #[must_use]
+    pub fn stands_late(&self) -> bool {
+        self.stands_late
+    }
+
+    /// Whether another election timeout has just elapsed without hearing from a leader.
+    #[must_use]
+    pub fn misses_leader(&self) -> bool {
+        let elapsed = self.node.raft.election_elapsed;
+        elapsed > 0 && elapsed.is_multiple_of(ELECTION_TICKS)
+    }
+
+    /// Starts an ordinary election now, beginning with a pre-vote.
+    pub fn campaign(&mut self) {
+        if self.is_durable() {
+            // This fails only if the member is not a voter.
+            let _ = self.node.campaign();
+        }
+    }
+
+    /// Whether this member is campaigning and has won the pre-vote.
+    #[must_use]
+    pub fn is_candidate(&self) -> bool {
+        self.node.raft.state == StateRole::Candidate
+    }
+
+    /// Whether `message` is a pre-vote request for a later term from a member whose log is behind
+    /// ours.
+    #[must_use]
+    pub fn is_ahead_of_candidate(&self, message: &Message) -> bool {
+        message.msg_type == MessageType::MsgRequestPreVote
+            && message.term > self.term()
+            && self.last().is_ahead_of(Cut { index: message.index, term: message.log_term })
+    }
+
+    /// The term this member is campaigning for, as a candidate or pre-candidate.
+    #[must_use]
+    pub fn stands_for(&self) -> Option<u64> {
+        match self.node.raft.state {
+            StateRole::PreCandidate => Some(self.term() + 1),
+            StateRole::Candidate => Some(self.term()),
+            StateRole::Follower | StateRole::Leader => None,
+        }
+    }
+
+    /// Campaigns in `term`, which this member won in lane 0. Voters respond even if they have a
+    /// leader. Does nothing and returns false if this member voted for another in that term, has a
+    /// higher term, or has entries that are not yet durable.
+    pub fn campaign_in(&mut self, term: u64) -> bool {
+        let raft = &mut self.node.raft;
+        let taken = raft.term == term && raft.vote != INVALID_ID && raft.vote != raft.id;
+        if raft.term > term || taken || !raft.promotable() || !self.is_durable() {
+            return false;
+        }
+        let raft = &mut self.node.raft;
+        raft.become_follower(term - 1, INVALID_ID);
+        raft.campaign(CAMPAIGN_TRANSFER);
+        true
+    }
+
+    /// Becomes a follower in the same term.
+    pub fn step_down(&mut self) {
+        let raft = &mut self.node.raft;
+        raft.become_follower(raft.term, INVALID_ID);
+    }
+
+    /// Steps down and returns the message that makes `member` campaign immediately. `member` should
+    /// be fully caught up.
+    pub fn hand_to(&mut self, member: u64) -> Message {
+        let message = Message {
+            msg_type: MessageType::MsgTimeoutNow,
+            from: self.node.raft.id,
+            to: member,
+            term: self.term(),
+            ..Message::default()
+        };
+        self.step_down();
+        message
+    }
+
+    /// Handles a message from another member. On [`Contradiction`] the message has no effect, and
+    /// this member must exit.
+    pub fn step(&mut self, message: Message) -> Result<(), Contradiction> {
+        // Drop other message types: no member sends them, and raft-rs would treat some as local
+        // messages.
+        let expected = matches!(
+            message.msg_type,
+            MessageType::MsgAppend
+                | MessageType::MsgAppendResponse
+                | MessageType::MsgRequestVote
+                | MessageType::MsgRequestVoteResponse
+                | MessageType::MsgRequestPreVote
+                | MessageType::MsgRequestPreVoteResponse
+                | MessageType::MsgHeartbeat
+                | MessageType::MsgHeartbeatResponse
+                | MessageType::MsgTimeoutNow
+        );
+        if !expected || message.term == 0 {
+            return Ok(());
+        }
+        match self.check(&message) {
+            // raft-rs fails only for senders outside the configuration.
+            Checked::Sound => drop(self.node.step(message)),
+            Checked::Ignored => {}
+            Checked::Contradicts(contradiction) => return Err(contradiction),
+        }
+        Ok(())
+    }
+
+    /// The index and term of the last entry.
+    #[must_use]
+    pub fn last(&self) -> Cut {
+        let log = &self.node.raft.raft_log;
+        Cut { index: log.last_index(), term: log.last_term() }
+    }
+
+    /// Returns up to about `bytes_max` of entries after `index`, or `None` if they are no longer in
+    /// memory.
+    #[must_use]
+    pub fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<Committed>> {
+        // New entries appear here only after the next `drain` has moved them into the storage.
+        let entries = self.node.store().above(index, bytes_max)?;
+        Some(entries.into_iter().map(committed).collect())
+    }
+
+    /// Like [`Group::above`], but also returns the index and term of entry `index`.
+    #[must_use]
+    pub fn entries_behind(&self, index: u64, bytes_max: usize) -> Option<(Cut, Vec<Committed>)> {
+        let term = self.node.raft.raft_log.term(index).ok()?;
+        Some((Cut { index, term }, self.above(index, bytes_max)?))
+    }
+
+    /// Appends `entries`, which follow `previous` in another voter's log, and truncates conflicting
+    /// local entries. Lane 0's leader calls this before campaigning here in `term`.
+    ///
+    /// Returns whether the entries were accepted, which requires that `theirs`, that voter's last
+    /// entry, is still ahead of ours.
+    pub fn append_missing(
+        &mut self,
+        term: u64,
+        previous: Cut,
+        entries: Vec<Committed>,
+        theirs: Cut,
+    ) -> bool {
+        if self.is_leader() || self.term() > term || !theirs.is_ahead_of(self.last()) {
+            return false;
+        }
+        // Stop accepting messages from earlier leaders, which may rely on a truncated entry.
+        self.node.raft.become_follower(term, INVALID_ID);
+        let entries: Vec<Entry> = entries.into_iter().map(entry).collect();
+        let log = &mut self.node.raft.raft_log;
+        // raft-rs panics if asked to replace a committed entry.
+        let replaced = log.find_conflict(&entries);
+        if !doubt::follow(previous, &entries) || (1..=log.committed).contains(&replaced) {
+            return false;
+        }
+        log.maybe_append(previous.index, previous.term, 0, &entries).is_some()
+    }
+
+    /// Advances the commit index to `index`, as reported by the leader of `term`. Does so only if
+    /// our last entry is from that term, which proves that our log matches the leader's.
+    pub fn commit_to(&mut self, term: u64, index: u64) {
+        let last = self.last();
+        let raft = &mut self.node.raft;
+        if raft.state == StateRole::Follower && raft.term == term && last.term == term {
+            raft.raft_log.commit_to(index.min(last.index));
+        }
+    }
+
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    #[must_use]
+    pub fn leader(&self) -> Option<u64> {
+        Some(self.node.raft.leader_id).filter(|leader| *leader != INVALID_ID)
+    }
+
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
+    #[must_use]
+    pub fn last_index(&self) -> u64 {
+        self.node.raft.raft_log.last_index()
+    }
+
+    #[must_use]
+    pub fn commit_index(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
+    #[must_use]
+    pub fn durable_index(&self) -> u64 {
+        self.node.raft.raft_log.persisted
+    }
+
+    #[must_use]
+    pub fn is_durable(&self) -> bool {
+        let log = &self.node.raft.raft_log;
+        log.persisted == log.last_index()
+    }
+
+    /// Appends an entry and returns its index. Fails without effect unless this member leads the
+    /// lane.
+    pub fn propose(&mut self, data: Vec<u8>) -> Result<u64, Refused> {
+        // On a follower, raft-rs would forward the proposal and return no error.
+        if !self.is_leader() {
+            return Err(Refused);
+        }
+        self.node.propose(Vec::new(), data).map_err(|_| Refused)?;
+        Ok(self.last_index())
+    }
+
+    /// Asks a quorum to confirm that this member still leads (R7). On success, `number` appears in
+    /// [`Output::confirmed`]. A non-leader gets no response.
+    pub fn confirm(&mut self, number: u64) {
+        self.node.read_index(number.to_le_bytes().to_vec());
+    }
+
+    /// Reports that everything up to `Ready` `number` is durable.
+    pub fn persisted(&mut self, number: u64) {
+        self.node.on_persist_ready(number);
+    }
+
+    /// Reports that the committed entries up to `index` have been applied.
+    pub fn applied(&mut self, index: u64) {
+        self.node.advance_apply_to(index);
+    }
+
+    /// Evicts entries up to `index` from memory, as far as they were [applied](Group::applied).
+    pub fn forget(&mut self, index: u64) {
+        let applied = self.node.raft.raft_log.applied;
+        self.node.mut_store().forget(index.min(applied));
+    }
+
+    /// The index before the oldest entry in memory.
+    #[must_use]
+    pub fn forgotten(&self) -> u64 {
+        self.node.store().first().map_or(self.last_index(), |first| first.index - 1)
+    }
+
+    /// Total size of the entries in memory.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.node.store().bytes()
+    }
+
+    /// The other members and their match indexes. Meaningful only on the leader.
+    pub fn followers(&self) -> impl Iterator<Item = (u64, u64)> {
+        let id = self.node.raft.id;
+        let all = self.node.raft.prs().iter().filter(move |(member, _)| **member != id);
+        all.map(|(member, progress)| (*member, progress.matched))
+    }
+
+    /// The match index of `member`, or 0 if it has not yet responded to this leader.
+    #[must_use]
+    pub fn matched(&self, member: u64) -> u64 {
+        self.followers().find(|(id, _)| *id == member).map_or(0, |it| it.1)
+    }
+
+    /// Whether `member` has at least 90% of the entries (etcd's threshold), and the rest are still
+    /// in memory. Meaningful only on the leader.
+    #[must_use]
+    pub fn has_caught_up(&self, member: u64) -> bool {
+        self.matched(member) >= self.forgotten().max(self.last_index() / 10 * 9)
+    }
+
+    /// Whether `member` has responded recently. Meaningful only on the leader.
+    #[must_use]
+    pub fn has_heard_from(&self, member: u64) -> bool {
+        self.node.raft.prs().get(member).is_some_and(|progress| progress.recent_active)
+    }
+
+    /// Switches to the latest membership committed in lane 0.
+    pub fn configure(&mut self, voters: &Voters) {
+        let now = self.node.raft.prs().conf().to_conf_state();
+        let mut changes = Vec::new();
+        // Add before removing, because raft-rs rejects a configuration without voters.
+        for (members, kind) in [
+            (&voters.voters, ConfChangeType::AddNode),
+            (&voters.learners, ConfChangeType::AddLearnerNode),
+        ] {
+            let has = if kind == ConfChangeType::AddNode { &now.voters } else { &now.learners };
+            changes.extend(members.iter().filter(|id| !has.contains(id)).map(|id| (kind, *id)));
+        }
+        let gone = |id: &&u64| !voters.voters.contains(id) && !voters.learners.contains(id);
+        let gone = now.voters.iter().chain(&now.learners).filter(gone);
+        changes.extend(gone.map(|id| (ConfChangeType::RemoveNode, *id)));
+        for (kind, node_id) in changes {
+            let mut change = ConfChangeSingle::default();
+            (change.node_id, change.change_type) = (node_id, kind);
+            let changes = vec![change].into();
+            let change = ConfChangeV2 { changes, ..Default::default() };
+            self.node.apply_conf_change(&change).expect("a configuration always has a voter");
+        }
+    }
+
+    /// Builds the message that acknowledges all entries up to the commit index to the leader, after
+    /// this member has copied a checkpoint.
+    #[must_use]
+    pub fn acknowledgement(&self) -> Option<Message> {
+        Some(Message {
+            msg_type: MessageType::MsgAppendResponse,
+            from: self.node.raft.id,
+            to: self.leader()?,
+            term: self.term(),
+            // The others can commit entries before they are durable here.
+            index: self.commit_index().min(self.node.raft.raft_log.persisted),
+            ..Message::default()
+        })
+    }
+
+    /// Appends the output of every pending `Ready` to `out`.
+    pub fn drain(&mut self, out: &mut Output) {
+        while self.node.has_ready() {
+            let mut ready = self.node.ready();
+            out.ready = Some(ready.number());
+            let mut messages = ready.take_messages();
+            self.name_acknowledged(&mut messages);
+            out.messages.append(&mut messages);
+            out.after_persist.append(&mut ready.take_persisted_messages());
+            out.committed.extend(ready.take_committed_entries().into_iter().map(committed));
+            for state in ready.take_read_states() {
+                let number = state.request_ctx.try_into().map(u64::from_le_bytes);
+                out.confirmed.push(number.expect("the context is the number passed to confirm"));
+            }
+            let state = self.node.raft.hard_state();
+            let commit = state.commit;
+            let entries = ready.take_entries();
+            // A change of only the commit index needs no record, since the next entries carry it.
+            if !std::mem::replace(&mut self.has_stored, true)
+                || self.node.store().must_store(&state)
+            {
+                // If a crash loses these entries, recovery must not mistake the older entries at
+                // their indexes for committed.
+                let before = entries.first().map_or(u64::MAX, |first| first.index - 1);
+                let logged = HardState { commit: commit.min(before), ..state.clone() };
+                out.stored.push(log::hard_state(self.sequence, &logged));
+                self.node.mut_store().set_hard_state(state);
+            }
+            for entry in &entries {
+                out.stored.push(log::entry(&mut self.sequence, entry, commit));
+                self.logged_commit = commit;
+            }
+            self.node.mut_store().append(entries);
+            self.node.advance_append_async(ready);
+        }
+        out.behind.extend(self.node.mut_store().take_behind());
+    }
+
+    /// Logs the hard state again with the next output. Checkpoints call this for idle lanes: once
+    /// all of the lane's segments are recycled, the hard state's sequence number tells recovery
+    /// which records in other logs are stale.
+    pub fn repeat_hard_state(&mut self) {
+        self.has_stored = false;
+    }
+
+    /// Returns a record that logs the last [applied](Group::applied) index as committed, unless the
+    /// log already shows that. Without it, the commit index is logged only with the next entry.
+    pub fn commit_record(&mut self) -> Option<Stored> {
+        // Do not use raft-rs's commit index, which may cover entries that are not durable here.
+        let commit = self.node.raft.raft_log.applied;
+        if commit <= self.logged_commit {
+            return None;
+        }
+        self.logged_commit = commit;
+        let state = HardState { commit, ..self.node.raft.hard_state() };
+        Some(log::hard_state(self.sequence, &state))
+    }
+
+    /// Returns the index and term of entry `index`, which must be in memory or be the last one
+    /// evicted. Panics for older entries.
+    #[must_use]
+    pub fn cut_at(&self, index: u64) -> Cut {
+        let term = self.node.raft.raft_log.term(index);
+        Cut { index, term: term.expect("entries that no checkpoint has are kept") }
+    }
+}
+
+fn committed(entry: Entry) -> Committed {
+    Committed { index: entry.index, term: entry.term, data: entry.data }
+}
+
+fn entry(of: Committed) -> Entry {
+    Entry { index: of.index, term: of.term, data: of.data, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,34 @@
+//! The state machine of one core: its shards, their Raft groups (lanes), and the protocols that give
+//! all cores one order of revisions. [`Engine`] is the entry point, and `docs/design.md` has the
+//! safety rules that the comments cite as R1, R2, and so on.
+//!
+//! **Invariants.** The engine never waits: [`Engine::step`] takes an [`Input`] and appends to
+//! [`Effects`], which the caller carries out. Nothing above the watermark leaves the member. The
+//! cores of a member share only the atomics in [`order`]; everything else is a message. A broken
+//! invariant is an assertion, also in release builds.
+//!
+//! **It must not know** about files, sockets, clocks, threads or randomness, nor whether the server
+//! or the simulation drives it.
+//!
+//! ```text
+//! lane               a Raft group and its log           order    revision counter and watermark
+//! shard              the keys of one lane               route    the range map, latches, balancing
+//! request            requests, replies and errors       replay   merges lanes in revision order
+//! control_state      leases, users, alarms, range map   codec    encodes messages between members
+//! checkpoint_format  manifests and snapshots            engine   the protocols that use all of these
+//! ```
+#![forbid(unsafe_code)]
+
+pub mod checkpoint_format;
+pub mod codec;
+pub mod control_state;
+pub mod lane;
+pub mod order;
+pub mod replay;
+pub mod request;
+pub mod route;
+pub mod shard;
+
+mod engine;
+
+pub use engine::*;

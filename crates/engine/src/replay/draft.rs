@@ -1,0 +1,127 @@
+//! Drafts: shard stores that are built while the logs are still being read, to speed up startup.
+//! Each lane's writes are applied to its own draft.
+//!
+//! Which records are void and which lane owns a key is known only after all logs have been read
+//! (R5, R10). At that point:
+//!
+//! - Records above the next epoch's resume revision are void, and are removed.
+//! - Keys written by several lanes, after a range move or by a cross-shard transaction, are merged.
+//!   The owning lane receives all their versions in revision order (R8).
+//!
+//! A draft must not contain records voided by an earlier epoch, since their revisions were reused.
+//! If there are any, all drafts are discarded, and the logs are read again for a full replay.
+
+use std::fmt;
+use std::sync::Arc;
+
+use cored_store::mvcc::base::Base;
+use cored_store::mvcc::{Batch, Position, Store};
+use cored_store::redo::{SeenChange, Writes};
+use cored_store::types::{KeyRange, Revision};
+
+use crate::route::RangeMap;
+use crate::shard::Shard;
+
+/// Key and value bytes per batch. Batches are sorted, so a large one inserts several keys per index
+/// leaf.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Collects a lane's writes into batches.
+#[derive(Debug, Default)]
+pub(super) struct Collector {
+    /// The revision and the first sub-revision of the last record.
+    newest: Position,
+    batch: Option<Batch>,
+}
+
+impl Collector {
+    /// Adds one record's writes. Returns false if drafting is impossible.
+    pub(super) fn write(&mut self, at: Revision, writes: Writes<'_>) -> bool {
+        let first = (at, writes.part.map_or(0, |part| part.first_sub));
+        if first <= self.newest {
+            // The revision was reused, so the earlier records with it are void.
+            return false;
+        }
+        self.newest = first;
+        // Reserve an extra eighth for headers and for the last record, which can overshoot.
+        let batch = self.batch.get_or_insert_with(|| Batch::with_capacity(BATCH_BYTES / 8 * 9));
+        for (sub, (key, change)) in writes.numbered() {
+            let at = (at, sub);
+            match change {
+                SeenChange::Put { value, create, version, lease } => {
+                    batch.put(at, key, value, (create, version), lease);
+                }
+                SeenChange::Delete => batch.delete(at, key),
+            }
+        }
+        true
+    }
+
+    /// Takes the batch, if it is large enough or `all` is set.
+    pub(super) fn take(&mut self, all: bool) -> Option<Batch> {
+        self.batch.take_if(|batch| all || batch.bytes() >= BATCH_BYTES)
+    }
+}
+
+/// Holds one lane's writes, and after `Draft::settle` the keys that its shard owns.
+pub struct Draft {
+    store: Store,
+    /// Whether any version has a lease.
+    binds: bool,
+    /// The range map version used by [`Draft::settle`].
+    map_version: u64,
+}
+
+impl Draft {
+    /// Creates a draft on top of the checkpoint `base`.
+    #[must_use]
+    pub fn new(base: Option<&Arc<Base>>) -> Draft {
+        // The store owns all keys for now, because applying a tombstone must find the key in the
+        // checkpoint.
+        let mut store = Store::new();
+        if let Some(base) = base {
+            store.set_base(Arc::clone(base));
+        }
+        Draft { store, binds: false, map_version: 0 }
+    }
+
+    /// Applies the lane's next writes.
+    pub fn install(&mut self, writes: Batch) {
+        self.binds |= writes.binds();
+        self.store.install_all(writes);
+    }
+
+    /// Removes versions above `cut`, and moves each key to the draft of its owner in `map`.
+    pub(super) fn settle(drafts: &mut [Draft], cut: Revision, map: &RangeMap) {
+        for draft in &mut *drafts {
+            draft.map_version = map.version();
+            if draft.store.highest() > cut {
+                draft.store.drop_above(cut);
+            }
+        }
+        let owners = map.pieces(&KeyRange::all()).into_iter();
+        let owners: Vec<_> = owners.map(|(range, lane)| (range, lane.0)).collect();
+        let mut stores: Vec<_> = drafts.iter_mut().map(|draft| &mut draft.store).collect();
+        let got = Store::redistribute(&mut stores, &owners);
+        let binds = drafts.iter().any(|draft| draft.binds);
+        drafts.iter_mut().zip(got).for_each(|(draft, got)| draft.binds |= got && binds);
+    }
+
+    /// Whether the draft was settled with this version of the map.
+    #[must_use]
+    pub fn knows(&self, map: &RangeMap) -> bool {
+        self.map_version == map.version()
+    }
+
+    /// Makes this the store of `shard`, which owns the ranges `owned`. Returns whether all leased
+    /// keys are known; see [`Shard::begin`].
+    pub fn begin(self, shard: &mut Shard, owned: Vec<KeyRange>) -> bool {
+        shard.begin_with(self.store, owned, self.binds)
+    }
+}
+
+impl fmt::Debug for Draft {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Draft").field("store", &self.store).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,356 @@
+//! The engine's requests and replies. Requests have passed `api::check` and are well-formed, so
+//! only the state of the store can cause a rejection.
+
+mod slice;
+pub mod validate;
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{self, Forbidden, Permit, Principal};
+use cored_store::format_version::Release;
+use cored_store::redo::Chunks;
+use cored_store::txn::{Refusal, cost};
+use cored_store::types::{LeaseId, Revision};
+
+use crate::order::Epoch;
+
+pub use slice::{Between, LongRange, ReadLimits, Slice, SliceOutput, Sliced};
+
+/// Identifies a request on its connection's core, and carries its permit.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct RequestId {
+    /// Never reused.
+    pub number: u64,
+    /// Checked again where the request is executed.
+    pub permit: Permit,
+}
+
+impl RequestId {
+    /// An ID for a request that the member issues itself.
+    #[must_use]
+    pub fn of_member(number: u64) -> RequestId {
+        RequestId { number, permit: Permit::MEMBER }
+    }
+}
+
+/// A unary request to the engine.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Request {
+    /// Read keys. Linearizable (R7) unless the client asks for a serializable read.
+    Range(pb::RangeRequest),
+    /// Read the next part of a range that is too large for one step.
+    Slice(Box<Slice>),
+    Put(pb::PutRequest),
+    /// Delete a range of keys in one revision.
+    DeleteRange(pb::DeleteRangeRequest),
+    Txn(pb::TxnRequest),
+    /// Compact the history below `revision`.
+    Compact {
+        /// The oldest revision that stays readable.
+        revision: i64,
+        /// Whether to reply only once the old versions are removed.
+        physical: bool,
+    },
+    LeaseGrant {
+        /// Never 0.
+        id: LeaseId,
+        /// The TTL in seconds, already raised to the minimum.
+        ttl_s: i64,
+    },
+    /// Revoke a lease and delete its keys in one revision.
+    LeaseRevoke {
+        id: LeaseId,
+        /// The request is rejected if the lease has any of these keys.
+        forbidden: Arc<Forbidden>,
+    },
+    /// Renew leases to their full TTL.
+    LeaseKeepAlive {
+        /// May contain duplicates.
+        ids: Vec<LeaseId>,
+    },
+    /// Return a lease's remaining TTL.
+    LeaseTimeToLive {
+        id: LeaseId,
+        /// Whether to also return its keys.
+        keys: bool,
+    },
+    /// List all leases.
+    LeaseLeases,
+    /// Check that none of the leases has a forbidden key.
+    CheckLeaseKeys {
+        /// `None` checks all leases.
+        leases: Option<Vec<LeaseId>>,
+        forbidden: Arc<Forbidden>,
+    },
+    /// Compute etcd's HashKV digest.
+    HashKv {
+        /// 0 means the current revision.
+        revision: i64,
+    },
+    /// Run [`Request::HashKv`] on another member.
+    PeerHash {
+        member: u64,
+        /// A revision that this member has reached.
+        revision: i64,
+        /// The timeout.
+        within_ms: u64,
+    },
+    /// Compute the digest of the whole store.
+    Hash,
+    /// List, raise or clear alarms. The action has been validated.
+    Alarm(pb::AlarmRequest),
+    /// Change users or roles.
+    Auth {
+        /// The caller, who must have the root role.
+        by: Option<Principal>,
+        command: auth::Command,
+    },
+    /// Reply once a durable checkpoint contains everything acknowledged so far.
+    Checkpoint,
+    /// Publish a member's name and client URLs. The other fields have their defaults.
+    Publish(pb::Member),
+    /// Downgrade the cluster to an older release.
+    Downgrade {
+        /// `None` cancels the downgrade.
+        to: Option<Release>,
+    },
+    /// Return the engine's part of `Maintenance.Status`.
+    Status,
+    /// Add, remove or change a member.
+    Members(MemberChange),
+    /// Return the current revision, once the leader has confirmed its leadership (R7).
+    ReadIndex,
+    /// Return the revision that this member has reached, for a serializable read.
+    Watermark,
+    /// Write the source cluster's next revisions on a standby. Leader only.
+    Import(Box<Import>),
+}
+
+/// A batch of consecutive revisions from the source cluster.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Import {
+    /// The epoch in which the caller started replicating. The import is rejected in any other.
+    pub epoch: Epoch,
+    /// The first revision's number. The import is rejected unless this is the next revision here.
+    pub first: Revision,
+    /// Each revision's changes, in order.
+    pub revisions: Vec<Chunks>,
+    /// All users and roles, if they have changed on the source.
+    pub users: Option<Arc<auth::Store>>,
+    /// Whether this is the last import, which promotes the standby.
+    pub is_last: bool,
+}
+
+impl Request {
+    /// The approximate memory for the request and its reply.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        /// The size of a request without keys and values.
+        const LEAST: usize = 256;
+        let more = match self {
+            Request::Put(put) => put.key.len() + put.value.len() + cost::put_answer(put),
+            Request::DeleteRange(delete) => cost::delete_answer(delete),
+            Request::Txn(txn) => cost::txn(txn) as usize + cost::txn_answer(txn),
+            Request::LeaseTimeToLive { keys: true, .. } => ReadLimits::RANGE.bytes,
+            _ => 0,
+        };
+        LEAST + more
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum MemberChange {
+    /// Add a member with a new ID.
+    Add(pb::Member),
+    Remove(u64),
+    /// Make a learner a voter.
+    Promote(u64),
+    /// Change a member's peer URLs. The other fields are ignored.
+    Update(pb::Member),
+}
+
+/// Why a membership change was rejected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the texts say it")]
+pub enum MemberError {
+    #[error("member ID already exist")]
+    Exists,
+    #[error("Peer URLs already exists")]
+    UrlExists,
+    #[error("member not found")]
+    NotFound,
+    #[error("can only promote a learner member")]
+    NotLearner,
+    #[error("can only promote a learner member which is in sync with leader")]
+    LearnerNotReady,
+    #[error("too many learner members in cluster")]
+    TooManyLearners,
+    #[error("re-configuration failed due to not enough started members")]
+    NotEnoughStarted,
+}
+
+/// A successful reply with its revision.
+#[derive(Clone, Debug)]
+pub struct Answer {
+    /// `header.revision`: the revision at which the reply is exact.
+    pub revision: Revision,
+    pub reply: Reply,
+}
+
+/// The result of a request. The messages have no headers yet, except for operations inside a
+/// transaction, whose headers contain only the revision.
+#[derive(Clone, Debug)]
+pub enum Reply {
+    Range(RangeReply),
+    /// For a [`Request::Range`] that must be read in slices.
+    LongRange(LongRange),
+    Slice(Sliced),
+    Put(pb::PutResponse),
+    DeleteRange(pb::DeleteRangeResponse),
+    Txn(pb::TxnResponse),
+    /// For [`Request::Compact`], [`Request::LeaseRevoke`], [`Request::CheckLeaseKeys`],
+    /// [`Request::Auth`], [`Request::Checkpoint`], [`Request::Publish`], [`Request::ReadIndex`],
+    /// [`Request::Watermark`], [`Request::Downgrade`], [`Request::Import`].
+    Done,
+    /// For [`Request::LeaseGrant`]: the TTL in seconds.
+    Ttl(i64),
+    /// For [`Request::LeaseKeepAlive`]: each lease's TTL in seconds, or 0 if it does not exist.
+    Ttls(Vec<i64>),
+    /// For [`Request::LeaseTimeToLive`].
+    TimeToLive {
+        /// The remaining TTL, or -1 if the lease does not exist.
+        ttl_s: i64,
+        /// The granted TTL, or 0 if the lease does not exist.
+        granted_s: i64,
+        /// The lease's keys in order, if requested.
+        keys: Vec<Bytes>,
+    },
+    /// For [`Request::LeaseLeases`], ordered by expiry time.
+    Leases(Vec<LeaseId>),
+    /// For [`Request::HashKv`], [`Request::PeerHash`] and [`Request::Hash`].
+    Hash {
+        hash: u32,
+        /// The revision of the last compaction; -1 if there was none.
+        compact_revision: i64,
+        /// The revision at which the digest was computed.
+        hash_revision: i64,
+    },
+    /// For [`Request::Alarm`]: the listed alarms, or the one that was raised or cleared.
+    Alarms(Vec<pb::AlarmMember>),
+    Status(StatusReply),
+    /// For [`Request::Members`]: all members, ordered by ID.
+    Members(Vec<pb::Member>),
+}
+
+impl Reply {
+    /// Whether this is the kind of reply that the leader gives to `request`.
+    #[must_use]
+    pub fn answers(&self, request: &Request) -> bool {
+        match request {
+            Request::LeaseKeepAlive { ids } => {
+                matches!(self, Reply::Ttls(all) if all.len() == ids.len())
+            }
+            Request::Put(_) => matches!(self, Reply::Put(_)),
+            Request::DeleteRange(_) => matches!(self, Reply::DeleteRange(_)),
+            Request::Txn(_) => matches!(self, Reply::Txn(_)),
+            Request::LeaseGrant { .. } => matches!(self, Reply::Ttl(_)),
+            Request::LeaseTimeToLive { .. } => matches!(self, Reply::TimeToLive { .. }),
+            Request::LeaseLeases => matches!(self, Reply::Leases(_)),
+            Request::HashKv { .. } => matches!(self, Reply::Hash { .. }),
+            Request::Alarm(_) => matches!(self, Reply::Alarms(_)),
+            Request::Members(_) => matches!(self, Reply::Members(_)),
+            Request::Compact { .. }
+            | Request::LeaseRevoke { .. }
+            | Request::CheckLeaseKeys { .. }
+            | Request::Auth { .. }
+            | Request::Import(_)
+            | Request::Publish(_)
+            | Request::Downgrade { .. } => matches!(self, Reply::Done),
+            // These are never forwarded, or only the reply's revision is used.
+            Request::Range(_)
+            | Request::Slice(_)
+            | Request::Hash
+            | Request::PeerHash { .. }
+            | Request::Checkpoint
+            | Request::Status
+            | Request::ReadIndex
+            | Request::Watermark => false,
+        }
+    }
+}
+
+/// The reply to a range request, with its rows already encoded.
+#[derive(Clone, Debug, Default)]
+pub struct RangeReply {
+    /// The concatenated protobuf `kvs` fields of a `RangeResponse` (tag 2, length, `KeyValue`).
+    /// They are copied into the response without parsing.
+    pub kvs: BytesMut,
+    /// Whether there are more keys than the limit allows.
+    pub more: bool,
+    /// The number of keys in the range.
+    pub count: i64,
+}
+
+/// The engine's part of a status response.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StatusReply {
+    /// Bytes allocated for keys, values and their versions.
+    pub db_bytes: i64,
+    /// The part of `db_bytes` that is not garbage.
+    pub db_in_use_bytes: i64,
+    /// Lane 0's Raft term.
+    pub raft_term: u64,
+    /// Entries appended, summed over all lanes.
+    pub raft_index: u64,
+    /// Entries applied, summed over all lanes.
+    pub raft_applied_index: u64,
+    /// The leader's ID, or 0 if unknown.
+    pub leader: u64,
+    /// Whether this member's disk is full.
+    pub is_disk_full: bool,
+    /// During a downgrade, whether this member has data that the older release cannot read.
+    pub has_newer_formats: bool,
+    /// The active alarms, by kind and member.
+    pub alarms: Vec<pb::AlarmMember>,
+    /// All members, ordered by ID, with their [`Request::Publish`] data.
+    pub members: Vec<pb::Member>,
+}
+
+/// Why a request failed. It changed nothing, except that the outcome is unknown after
+/// [`Error::LeaderChanged`] and [`Error::Timeout`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Error {
+    /// The state of the store does not allow the request.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The membership change is invalid.
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    /// The caller lacks permission, or the change to users and roles is invalid.
+    #[error(transparent)]
+    Auth(#[from] auth::Refusal),
+    #[error("lease already exists")]
+    LeaseExists,
+    /// The `NOSPACE` alarm is raised.
+    #[error("database space exceeded")]
+    NoSpace,
+    /// The store is corrupt: the `CORRUPT` alarm is raised.
+    #[error("corrupt cluster")]
+    Corrupt,
+    /// Too many requests are already pending.
+    #[error("too many requests")]
+    TooManyRequests,
+    /// The member is not serving, or knows no leader.
+    #[error("no leader")]
+    NoLeader,
+    /// The epoch ended before the request finished. A write may or may not be committed.
+    #[error("leader changed")]
+    LeaderChanged,
+    #[error("server stopped")]
+    Stopped,
+    /// A write may or may not be committed.
+    #[error("request timed out")]
+    Timeout,
+}

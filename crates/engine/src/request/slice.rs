@@ -1,0 +1,97 @@
+//! Ranges that are too large to read in one step. They are read in slices, all at one pinned
+//! revision. Each slice returns the key at which the next one starts.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::KeyValue;
+use cored_store::types::{KeyRange, Revision};
+
+use crate::order::Pin;
+
+/// How much of a range a core reads in one step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadLimits {
+    pub keys: usize,
+    /// The maximum size of the reply.
+    pub bytes: usize,
+}
+
+impl ReadLimits {
+    /// For a single-key request.
+    pub const KEY: ReadLimits = ReadLimits { keys: 1, bytes: 64 << 10 };
+    /// For any other range. Takes about half a millisecond; 1,000 keys of 256 bytes take 300 µs.
+    pub const RANGE: ReadLimits = ReadLimits { keys: 2048, bytes: 1 << 20 };
+
+    #[must_use]
+    pub fn of(range: &pb::RangeRequest) -> ReadLimits {
+        if range.range_end.is_empty() { ReadLimits::KEY } else { ReadLimits::RANGE }
+    }
+}
+
+/// A range that is too large to read in one step, and the revision to read it at.
+#[derive(Clone, Debug)]
+pub struct LongRange {
+    pub request: Arc<pb::RangeRequest>,
+    pub pin: Pin,
+    /// The number of keys in the range, or `None` if counting requires reading them all.
+    pub count: Option<i64>,
+}
+
+/// A request for the next part of a [`LongRange`].
+#[derive(Clone, PartialEq, Debug)]
+pub struct Slice {
+    /// The client's request. Its filters apply, but its limit does not.
+    pub request: Arc<pb::RangeRequest>,
+    /// The pinned revision.
+    pub at: Revision,
+    /// The part of the range that has not been read yet.
+    pub keys: KeyRange,
+    pub rows_max: usize,
+    pub output: SliceOutput,
+    /// Whether the caller has reserved memory for rows above 4 MiB; see [`Sliced::has_large_row`].
+    pub allows_large_rows: bool,
+}
+
+/// The form in which a [`Slice`] returns its rows.
+#[derive(Clone, PartialEq, Debug)]
+pub enum SliceOutput {
+    /// Only their encoded length.
+    Length,
+    /// [`Sliced::kvs`], in key order.
+    Encoded,
+    /// [`Sliced::sorted`]: the first rows within the bounds, in the request's sort order.
+    Sorted(Between),
+}
+
+/// Exclusive bounds in a request's sort order; `None` is unbounded.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Between {
+    pub after: Option<KeyValue>,
+    pub before: Option<KeyValue>,
+}
+
+/// The reply to a [`Slice`].
+#[derive(Clone, Debug, Default)]
+pub struct Sliced {
+    /// The number of live keys.
+    pub keys: usize,
+    /// The number of rows that pass the filters. Except with encoded output, this includes rows
+    /// beyond `rows_max`. With sorted output, it includes all rows above the lower bound.
+    pub rows: usize,
+    /// The encoded length of the first `rows_max` rows, or of all `rows` with sorted output.
+    pub bytes: u64,
+    /// For [`SliceOutput::Encoded`]: `kvs` fields as in [`RangeReply`](super::RangeReply).
+    pub kvs: BytesMut,
+    /// For [`SliceOutput::Sorted`], in no particular order. Includes values despite `keys_only`
+    /// when sorting by value.
+    pub sorted: Vec<KeyValue>,
+    /// Bytes of rows that were copied or compared.
+    pub cost_bytes: usize,
+    /// Set if the slice hit a large row that it was not allowed to copy. The other fields are then
+    /// invalid.
+    pub has_large_row: bool,
+    /// The first unread key, or `None` at the end of the range.
+    pub next: Option<Vec<u8>>,
+}

@@ -1,0 +1,78 @@
+//! The stateless checks that every request passes before it reaches the engine, whether it comes from a client or from
+//! another member. They run in etcd's order, so that a request with two mistakes gets the same error.
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::txn;
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request;
+
+/// Why a request is malformed. Each variant maps to the etcd error of the same name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Invalid {
+    DuplicateKey,
+    EmptyKey,
+    InvalidSortOption,
+    KeyNotFound,
+    LeaseProvided,
+    TooManyOps,
+    ValueProvided,
+}
+
+pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
+
+/// Maximum transaction nesting depth, including the outermost level. Each level nests two messages,
+/// and prost's recursion limit is 100. Responses, which members exchange, nest one deeper than
+/// requests.
+pub const TXN_LEVELS_MAX: usize = 49;
+
+/// Checks a range.
+pub fn range(request: &pb::RangeRequest) -> Result<(), Invalid> {
+    reject_if(request.key.is_empty(), Invalid::EmptyKey)?;
+    let known = SortOrder::try_from(request.sort_order).is_ok()
+        && SortTarget::try_from(request.sort_target).is_ok();
+    reject_if(!known, Invalid::InvalidSortOption)
+}
+
+/// Checks a put.
+pub fn put(request: &pb::PutRequest) -> Result<(), Invalid> {
+    reject_if(request.key.is_empty(), Invalid::EmptyKey)?;
+    reject_if(request.ignore_value && !request.value.is_empty(), Invalid::ValueProvided)?;
+    reject_if(request.ignore_lease && request.lease != 0, Invalid::LeaseProvided)
+}
+
+/// Checks a deletion.
+pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Invalid> {
+    reject_if(request.key.is_empty(), Invalid::EmptyKey)
+}
+
+/// Checks a transaction: the number of operations and levels, each operation, and then whether a key is written twice.
+pub fn txn(request: &pb::TxnRequest, max_txn_ops: usize) -> Result<(), Invalid> {
+    operations(request, max_txn_ops, TXN_LEVELS_MAX)?;
+    reject_if(txn::has_duplicates(request), Invalid::DuplicateKey)
+}
+
+fn operations(request: &pb::TxnRequest, max_txn_ops: usize, levels: usize) -> Result<(), Invalid> {
+    let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
+    // A nested transaction gets whatever its parent leaves of the operation limit.
+    let left = max_txn_ops.checked_sub(longest);
+    let Some((left, levels)) = left.zip(levels.checked_sub(1)) else {
+        return Err(Invalid::TooManyOps);
+    };
+    for compare in &request.compare {
+        reject_if(compare.key.is_empty(), Invalid::EmptyKey)?;
+    }
+    for op in request.success.iter().chain(&request.failure) {
+        match &op.request {
+            Some(Request::RequestRange(nested)) => range(nested)?,
+            Some(Request::RequestPut(nested)) => put(nested)?,
+            Some(Request::RequestDeleteRange(nested)) => delete_range(nested)?,
+            Some(Request::RequestTxn(nested)) => operations(nested, left, levels)?,
+            None => return Err(Invalid::KeyNotFound),
+        }
+    }
+    Ok(())
+}
+
+fn reject_if(is_invalid: bool, why: Invalid) -> Result<(), Invalid> {
+    if is_invalid { Err(why) } else { Ok(()) }
+}

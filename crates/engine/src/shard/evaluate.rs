@@ -1,0 +1,228 @@
+//! Evaluates a write request against the latest versions, producing changed keys, a redo record and
+//! a reply. A rejected request changes nothing.
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use cored_store::lease;
+use cored_store::limits::Limits;
+use cored_store::mvcc::VersionRef;
+use cored_store::redo;
+use cored_store::txn::reads::Budget;
+use cored_store::txn::{self, Footprint, Refusal, State};
+use cored_store::types::{KeyRange, LeaseId, Revision};
+use pb::request_op::Request as Op;
+
+use super::{Outgoing, Shard};
+use crate::request::{Reply, Request};
+
+/// What evaluation needs besides the shard's keys.
+#[derive(Clone, Copy, Debug)]
+pub struct Context<'a> {
+    pub leases: &'a lease::Table,
+    /// The revision of the last compaction.
+    pub compacted: Revision,
+    /// The latest revision a client can know of: the watermark, or the highest revision applied
+    /// here.
+    pub current: Revision,
+}
+
+#[derive(Debug)]
+pub struct Outcome {
+    pub reply: Reply,
+    /// The request's revision, if it wrote anything.
+    pub revision: Option<Revision>,
+}
+
+impl Shard {
+    /// Writes one key. Calls `take` to allocate the revision, and appends the redo record to
+    /// `batch`. On error, nothing has changed and no revision was taken.
+    pub fn put(
+        &mut self,
+        put: &pb::PutRequest,
+        context: Context<'_>,
+        take: &mut dyn FnMut() -> Revision,
+        batch: &mut Vec<u8>,
+        outgoing: &mut Outgoing,
+    ) -> Result<Outcome, Refusal> {
+        self.sampler.note(&put.key);
+        if put.lease != 0 || put.ignore_value || put.ignore_lease {
+            txn::check_put(&ShardState::new(self, context), put)?;
+        }
+        let mut reply = pb::PutResponse::default();
+        let mut kept = None;
+        let mut lease = LeaseId(put.lease);
+        if put.prev_kv || put.ignore_value || put.ignore_lease {
+            let before = self.store.newest(&put.key);
+            reply.prev_kv = before.filter(|_| put.prev_kv).map(|version| version.to_kv());
+            kept = before.filter(|_| put.ignore_value).map(|v| Bytes::copy_from_slice(v.value));
+            if let Some(before) = before.filter(|_| put.ignore_lease) {
+                lease = before.lease;
+            }
+        }
+        let value = kept.as_ref().unwrap_or(&put.value);
+        let at = take();
+        let (create, version) = self.store.put((at, 0), &put.key, value, lease);
+        redo::begin_write(batch, at, 1);
+        redo::put(batch, &put.key, value, create, version, lease);
+        self.changed((at, 0), &put.key, lease, outgoing);
+        Ok(Outcome { reply: Reply::Put(reply), revision: Some(at) })
+    }
+
+    /// Whether a request's deletions, across all branches, can exceed one chunk. Reads at most one
+    /// chunk of keys.
+    #[must_use]
+    pub fn deletes_much(&self, request: &Request) -> bool {
+        let mut budget = Budget::new(&self.limits);
+        let mut exceeds = |delete: &pb::DeleteRangeRequest| {
+            !delete.range_end.is_empty() && {
+                let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+                budget.list(&self.store, &keys, &mut |_| {}).is_some()
+            }
+        };
+        match request {
+            Request::DeleteRange(delete) => exceeds(delete),
+            Request::Txn(txn) => any_delete(txn, &mut exceeds),
+            _ => false,
+        }
+    }
+
+    /// Runs a transaction whose keys all belong to this shard. Otherwise like [`Shard::put`].
+    pub fn txn(
+        &mut self,
+        request: &pb::TxnRequest,
+        context: Context<'_>,
+        take: &mut dyn FnMut() -> Revision,
+        batch: &mut Vec<u8>,
+        outgoing: &mut Outgoing,
+    ) -> Result<Outcome, Refusal> {
+        let repeated_keys =
+            Footprint::of(request).repeated_keys(&self.store, &[KeyRange::all()], &self.limits);
+        if repeated_keys > self.limits.txn_repeated_keys {
+            return Err(Refusal::ReadsTooMuch);
+        }
+        let mut view = ShardState::new(self, context);
+        let plan = txn::plan(&view, request)?;
+        let mut executed = txn::execute(&mut view, request, &plan, take);
+        let changed = view.changed;
+        self.note_reads(request, executed.response.succeeded);
+        let Some(at) = executed.revision else {
+            let gate = context.current.max(self.highest());
+            txn::fill_headers(&mut executed.response, gate);
+            return Ok(Outcome { reply: Reply::Txn(executed.response), revision: None });
+        };
+        txn::fill_headers(&mut executed.response, at.prev());
+        redo::begin_write(batch, at, changed.len());
+        for (sub, change) in (0_u32..).zip(&changed) {
+            self.sampler.note(&change.key);
+            match &change.put {
+                Some(put) => {
+                    redo::put(batch, &change.key, &put.value, put.create, put.version, put.lease)
+                }
+                None => redo::delete(batch, &change.key),
+            }
+            let lease = change.put.as_ref().map_or(LeaseId::NONE, |put| put.lease);
+            self.changed((at, sub), &change.key, lease, outgoing);
+        }
+        Ok(Outcome { reply: Reply::Txn(executed.response), revision: Some(at) })
+    }
+
+    /// Samples an executed transaction's reads, so that ranges read mostly in transactions are
+    /// balanced too.
+    fn note_reads(&mut self, request: &pb::TxnRequest, succeeded: bool) {
+        let ops = if succeeded { &request.success } else { &request.failure };
+        for op in ops {
+            if let Some(Op::RequestRange(range)) = &op.request {
+                self.sampler.note(&range.key);
+            }
+        }
+    }
+}
+
+fn any_delete(txn: &pb::TxnRequest, test: &mut dyn FnMut(&pb::DeleteRangeRequest) -> bool) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestDeleteRange(delete)) => test(delete),
+        Some(Op::RequestTxn(nested)) => any_delete(nested, test),
+        _ => false,
+    })
+}
+
+/// A key that a transaction changed.
+struct ChangedKey {
+    key: Bytes,
+    put: Option<NewVersion>,
+}
+
+struct NewVersion {
+    value: Bytes,
+    create: Revision,
+    version: i64,
+    lease: LeaseId,
+}
+
+/// A shard's latest state, as a transaction reads and changes it.
+struct ShardState<'a, 'c> {
+    shard: &'a mut Shard,
+    context: Context<'c>,
+    changed: Vec<ChangedKey>,
+}
+
+impl<'a, 'c> ShardState<'a, 'c> {
+    fn new(shard: &'a mut Shard, context: Context<'c>) -> ShardState<'a, 'c> {
+        ShardState { shard, context, changed: Vec::new() }
+    }
+}
+
+impl State for ShardState<'_, '_> {
+    fn limits(&self) -> &Limits {
+        &self.shard.limits
+    }
+
+    fn get(&self, key: &[u8]) -> Option<VersionRef<'_>> {
+        self.shard.store.newest(key)
+    }
+
+    fn scan<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Option<Revision>,
+        visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    ) {
+        self.shard.store.scan(range, at, visit);
+    }
+
+    fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64 {
+        self.shard.store.count(range, at) as i64
+    }
+
+    fn has_lease(&self, lease: LeaseId) -> bool {
+        self.context.leases.contains(lease)
+    }
+
+    fn compacted(&self) -> Revision {
+        self.context.compacted
+    }
+
+    fn current(&self) -> Revision {
+        self.context.current
+    }
+
+    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) {
+        let sub = self.changed.len() as u32;
+        let (create, version) = self.shard.store.put((at, sub), key, value, lease);
+        let value = Bytes::copy_from_slice(value);
+        let put = Some(NewVersion { value, create, version, lease });
+        self.changed.push(ChangedKey { key: Bytes::copy_from_slice(key), put });
+    }
+
+    fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
+        let (store, first) = (&mut self.shard.store, self.changed.len());
+        store.scan(range, None, &mut |row| {
+            self.changed.push(ChangedKey { key: Bytes::copy_from_slice(row.key), put: None });
+            true
+        });
+        for (sub, deleted) in self.changed.iter().enumerate().skip(first) {
+            store.delete((at(), sub as u32), &deleted.key);
+        }
+        self.changed.len() - first
+    }
+}

@@ -1,0 +1,208 @@
+//! A shard: one lane's keys on this member, with their leases and watchers.
+//!
+//! It evaluates requests against the latest versions (`evaluate`), applies redo records (`install`)
+//! and serves reads (`reads`). The [engine](crate::engine) drives it, and handles revisions,
+//! commits and cross-shard operations.
+
+mod evaluate;
+mod install;
+mod reads;
+
+pub use evaluate::{Context, Outcome};
+pub use install::Outgoing;
+pub use reads::{Coverage, HistoryReply, Rows, SLICE_BYTES, TooLong, encode_kvs};
+
+use std::sync::Arc;
+
+use cored_store::lease;
+use cored_store::limits::Limits;
+use cored_store::mvcc::base::{Base, Corrupt};
+use cored_store::mvcc::{Piece, Replaced, Store};
+use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::watch::{Registry, WatcherPiece};
+
+use crate::route::balance::Sampler;
+
+/// Maximum number of leased keys in one chunk of a range move.
+const LEASES_MAX: usize = 1024;
+
+/// The keys of one lane, with their leases and watchers.
+#[derive(Debug, Default)]
+pub struct Shard {
+    limits: Limits,
+    store: Store,
+    attached: lease::AttachedKeys,
+    registry: Registry,
+    sampler: Sampler,
+    /// The lowest and highest key changed so far by the large revision being applied.
+    large_keys: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+/// A bounded chunk of a range that is moving to another shard.
+#[derive(Debug)]
+pub struct Moving {
+    /// Keys with all their in-memory versions.
+    pub piece: Piece,
+    /// Keys and their leases, including keys whose versions are in the checkpoint.
+    pub leases: Vec<lease::Binding>,
+    /// The range's watchers, in the first chunk only.
+    pub watchers: Vec<WatcherPiece>,
+}
+
+impl Shard {
+    /// Creates an empty shard that owns no keys.
+    pub fn new(limits: Limits) -> Shard {
+        Shard { limits, ..Shard::default() }
+    }
+
+    /// The highest revision applied here.
+    #[must_use]
+    pub fn highest(&self) -> Revision {
+        self.store.highest()
+    }
+
+    #[must_use]
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Compacts the history below `at`; see [`Store::compact`].
+    pub fn compact(&mut self, at: Revision) {
+        self.store.compact(at);
+    }
+
+    /// Collects some garbage below `upto`. Returns whether more remains.
+    pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
+        self.store.collect(upto, budget)
+    }
+
+    #[must_use]
+    pub fn attached(&self) -> &lease::AttachedKeys {
+        &self.attached
+    }
+
+    /// This shard's keys attached to `lease`, in order.
+    #[must_use]
+    pub fn keys_of(&self, lease: LeaseId) -> Vec<bytes::Bytes> {
+        self.attached.keys(lease).map(bytes::Bytes::copy_from_slice).collect()
+    }
+
+    /// Whether a key in `range` is attached to one of `leases`, or to any lease if `None`.
+    #[must_use]
+    pub fn holds(&self, leases: Option<&[LeaseId]>, range: &KeyRange) -> bool {
+        match leases {
+            None => self.attached.holds(None, range),
+            Some(leases) => leases.iter().any(|lease| self.attached.holds(Some(*lease), range)),
+        }
+    }
+
+    /// The keys attached to `lease` as of revision `at`. Keys changed since then are looked up in
+    /// the history, so `at` should be recent.
+    #[must_use]
+    pub fn keys_of_at(&self, lease: LeaseId, at: Revision) -> Vec<bytes::Bytes> {
+        let mut changed = Vec::new();
+        self.store.history(&KeyRange::all(), at.next(), self.highest(), &mut |version| {
+            changed.push(bytes::Bytes::copy_from_slice(version.key));
+            true
+        });
+        changed.sort_unstable();
+        changed.dedup();
+        let mut keys = self.keys_of(lease);
+        keys.retain(|key| changed.binary_search(key).is_err());
+        changed.retain(|key| self.store.get_at(key, at).is_some_and(|v| v.lease == lease));
+        keys.append(&mut changed);
+        keys.sort_unstable();
+        keys
+    }
+
+    pub fn registry(&mut self) -> &mut Registry {
+        &mut self.registry
+    }
+
+    pub fn sampler(&mut self) -> &mut Sampler {
+        &mut self.sampler
+    }
+
+    /// Removes a chunk of `range` and all its watchers, to move them to another shard. Also returns
+    /// whether this was the last chunk. Checkpointed versions do not move, since the new owner
+    /// reads them in place.
+    pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> (Moving, bool) {
+        let piece = self.store.export(range, max_bytes);
+        let (leases, all) = self.attached.take(range, LEASES_MAX);
+        let watchers = self.registry.export(range);
+        let last = all && self.store.first_key(range).is_none();
+        (Moving { piece, leases, watchers }, last)
+    }
+
+    /// Adds a chunk exported by another shard.
+    pub fn import(&mut self, moving: Moving) {
+        for (key, lease) in &moving.leases {
+            self.attached.bind(key, *lease);
+        }
+        self.store.import(moving.piece);
+        self.registry.import(moving.watchers);
+    }
+
+    /// Initializes an empty shard from a checkpoint, and loads the leases of the keys in `owned`.
+    ///
+    /// # Errors
+    /// [`Corrupt`] for the first corrupt block with leased keys, in which case some leased keys are
+    /// unknown.
+    ///
+    /// # Panics
+    /// If anything was applied before.
+    pub fn set_base(&mut self, base: Arc<Base>, owned: Vec<KeyRange>) -> Result<(), Corrupt> {
+        self.store.own(owned);
+        self.store.set_base(base);
+        self.store.leased(&mut |key, lease| self.attached.bind(key, lease))
+    }
+
+    /// Initializes the shard with the ranges `owned` and an optional checkpoint. Returns whether
+    /// all leased keys are known, which is false if a block is corrupt.
+    ///
+    /// In that case, revoking a lease could leave some of its keys behind. So none may be revoked
+    /// until a restart can read all blocks, even if an operator clears the alarm.
+    pub fn begin(&mut self, owned: Vec<KeyRange>, base: Option<&Arc<Base>>) -> bool {
+        match base {
+            Some(base) => self.set_base(Arc::clone(base), owned).is_ok(),
+            None => {
+                self.own(owned);
+                true
+            }
+        }
+    }
+
+    /// Like [`Shard::begin`], with a store that holds the checkpoint plus newer versions. `binds`
+    /// tells whether any of those has a lease.
+    pub fn begin_with(&mut self, store: Store, owned: Vec<KeyRange>, binds: bool) -> bool {
+        self.store = store;
+        self.store.own(owned);
+        let known = self.store.leased(&mut |key, lease| self.attached.bind(key, lease)).is_ok();
+        if binds || !self.attached.is_empty() {
+            let above = self.store.base().map_or(Revision::ZERO, |base| base.at()).next();
+            self.store.history(&KeyRange::all(), above, Revision::MAX, &mut |version| {
+                self.attached.bind(version.key, version.lease);
+                true
+            });
+        }
+        known
+    }
+
+    /// Sets the key ranges that this shard owns under the latest range map.
+    pub fn own(&mut self, ranges: Vec<KeyRange>) {
+        self.store.own(ranges);
+    }
+
+    /// Freezes all versions up to `at` for a checkpoint; see [`Store::freeze`].
+    pub fn freeze(&mut self, at: Revision) {
+        self.store.freeze(at);
+    }
+
+    /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
+    pub fn swap(&mut self, base: Arc<Base>) -> Replaced {
+        self.store.swap(base)
+    }
+}
+
+#[cfg(test)]
+mod tests;

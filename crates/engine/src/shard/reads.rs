@@ -1,0 +1,294 @@
+//! Reads from one shard at one revision: ranges, history, and rows for cross-shard transactions.
+//! Range rows are encoded directly into the response.
+
+use bytes::{BufMut, BytesMut};
+use cored_proto::etcdserverpb as pb;
+use cored_store::mvcc::{Position, VersionRef};
+use cored_store::redo::CHUNK_BYTES;
+use cored_store::txn::reads::TxnReads;
+use cored_store::txn::{self, RowOrder};
+use cored_store::types::{KeyRange, Revision};
+use cored_store::watch::Event;
+use prost::Message as _;
+use prost::encoding::encoded_len_varint;
+
+use super::Shard;
+use super::evaluate::Context;
+use crate::request::{Between, ReadLimits, Slice, SliceOutput, Sliced};
+
+/// Approximate size of the rows in one slice.
+pub const SLICE_BYTES: usize = 256 << 10;
+
+/// A slice copies a larger row only if [`Slice::allows_large_rows`] is set.
+const LARGE_ROW_BYTES: usize = 4 << 20;
+
+/// A history read skips at most this many versions of keys outside its range.
+const SKIPPED_MAX: usize = 1 << 16;
+
+/// The tag of `RangeResponse.kvs`: field 2, length-delimited.
+const KVS_TAG: u8 = 2 << 3 | 2;
+
+/// One shard's share of a range response.
+#[derive(Debug, Default)]
+pub struct Rows {
+    /// Encoded `kvs` fields, in key order or the requested order.
+    pub kvs: BytesMut,
+    /// The number of rows in `kvs`.
+    pub rows: usize,
+    /// The number of keys in the range, ignoring limit and filters.
+    pub count: i64,
+    /// Whether there are more rows than the limit allows.
+    pub more: bool,
+}
+
+/// The range is too large to read in one step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TooLong {
+    /// The number of keys in the range, or `None` if counting would require reading them all.
+    pub count: Option<i64>,
+}
+
+/// Whether a shard applies a range request's limit and sort order itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Coverage {
+    /// It does, because it owns the whole range.
+    Whole,
+    /// It does not, because results from several shards are merged first.
+    Part,
+}
+
+/// The history of a range in one shard.
+#[derive(Debug)]
+pub struct HistoryReply {
+    /// Events in position order.
+    pub events: Vec<Event>,
+    /// `events` is complete up to, but excluding, this position.
+    pub next: Position,
+}
+
+impl Shard {
+    /// Reads `keys`, which this shard must own, at revision `at`. Fails if that exceeds `limits`.
+    pub fn range(
+        &mut self,
+        request: &pb::RangeRequest,
+        keys: &KeyRange,
+        at: Revision,
+        coverage: Coverage,
+        limits: ReadLimits,
+    ) -> Result<Rows, TooLong> {
+        self.sampler.note(&keys.start);
+        let Some(found) = self.store.count_within(keys, at, limits.keys) else {
+            return Err(TooLong { count: None });
+        };
+        let count = found as i64;
+        let mut rows = Rows { count, ..Rows::default() };
+        if request.count_only {
+            return Ok(rows);
+        }
+        let is_arranged = txn::is_arranged(request);
+        let limit = usize::try_from(request.limit).unwrap_or(0);
+        rows.more = !is_arranged && limit > 0 && found > limit;
+        let wanted = if rows.more { limit } else { found.min(txn::read_max(request)) };
+        let fits = wanted <= limits.keys
+            && match is_arranged {
+                true => self.arranged(request, keys, at, coverage, limits, &mut rows),
+                false => self.first(request, keys, at, wanted, limits, &mut rows),
+            };
+        self.sampler.read(rows.rows);
+        if fits { Ok(rows) } else { Err(TooLong { count: Some(count) }) }
+    }
+
+    /// Adds the first `wanted` rows. Returns whether they are within `limits`.
+    fn first(
+        &self,
+        request: &pb::RangeRequest,
+        keys: &KeyRange,
+        at: Revision,
+        wanted: usize,
+        limits: ReadLimits,
+        rows: &mut Rows,
+    ) -> bool {
+        let mut fits = true;
+        let mut add = |version: VersionRef<'_>| {
+            let version = txn::shown(request, version);
+            let len = version.kv_len();
+            fits = rows.kvs.len() + len <= limits.bytes;
+            if !fits {
+                return false;
+            }
+            version.put_field(KVS_TAG, len, &mut rows.kvs);
+            rows.rows += 1;
+            if rows.rows == 1 {
+                // Reserve assuming the other rows are the same size, to avoid repeated
+                // reallocation.
+                let more = rows.kvs.len().saturating_mul(wanted - 1);
+                rows.kvs.reserve((more + more / 16).min(limits.bytes));
+            }
+            rows.rows < wanted
+        };
+        // Allow for deleted keys that have not been garbage-collected yet.
+        let next = match wanted {
+            0 => None,
+            _ => self.store.scan_some(keys, at, 2 * limits.keys, &mut add),
+        };
+        // A corrupt block yields fewer rows than `wanted`. The caller checks for that.
+        fits && (rows.rows == wanted || next.is_none())
+    }
+
+    /// Adds the rows of a request that sorts or filters. Returns whether they are within `limits`.
+    fn arranged(
+        &self,
+        request: &pb::RangeRequest,
+        keys: &KeyRange,
+        at: Revision,
+        coverage: Coverage,
+        limits: ReadLimits,
+        rows: &mut Rows,
+    ) -> bool {
+        let mut response = pb::RangeResponse::default();
+        let most = txn::read_max(request);
+        let mut bytes = 0;
+        let next = self.store.scan_some(keys, at, 2 * limits.keys, &mut |version| {
+            if txn::passes(request, version.create, version.modified) {
+                bytes += version.kv_len();
+                response.kvs.push(version.to_kv());
+            }
+            bytes <= limits.bytes && response.kvs.len() < most
+        });
+        if bytes > limits.bytes || next.is_some() && response.kvs.len() < most {
+            return false;
+        }
+        if coverage == Coverage::Whole {
+            txn::arrange(request, &mut response);
+        }
+        rows.more = response.more;
+        rows.rows = response.kvs.len();
+        encode_kvs(&response.kvs, &mut rows.kvs);
+        true
+    }
+
+    /// Reads the next slice of a large range. This shard must own all its keys.
+    pub fn slice(&mut self, slice: &Slice) -> Sliced {
+        self.sampler.note(&slice.keys.start);
+        let mut sliced = match &slice.output {
+            SliceOutput::Length => self.slice_by_key(slice, false),
+            SliceOutput::Encoded => self.slice_by_key(slice, true),
+            SliceOutput::Sorted(between) => self.slice_sorted(slice, between),
+        };
+        sliced.next = sliced.next.or_else(|| slice.keys.end.clone());
+        self.sampler.read(sliced.keys);
+        sliced
+    }
+
+    fn slice_by_key(&self, slice: &Slice, encodes: bool) -> Sliced {
+        let mut sliced = Sliced::default();
+        let keys_max = ReadLimits::RANGE.keys;
+        let next = self.store.scan_some(&slice.keys, slice.at, keys_max, &mut |version| {
+            sliced.keys += 1;
+            if txn::passes(&slice.request, version.create, version.modified) {
+                sliced.rows += 1;
+                if sliced.rows <= slice.rows_max {
+                    let version = txn::shown(&slice.request, version);
+                    let len = version.kv_len();
+                    sliced.bytes += field_bytes(len);
+                    if encodes {
+                        if len > LARGE_ROW_BYTES && !slice.allows_large_rows {
+                            sliced.has_large_row = true;
+                            return false;
+                        }
+                        version.put_field(KVS_TAG, len, &mut sliced.kvs);
+                    }
+                }
+            }
+            !encodes || sliced.rows < slice.rows_max && sliced.kvs.len() < SLICE_BYTES
+        });
+        Sliced { next, cost_bytes: sliced.kvs.len(), ..sliced }
+    }
+
+    fn slice_sorted(&self, slice: &Slice, between: &Between) -> Sliced {
+        let (order, limits) = (RowOrder::of(&slice.request), ReadLimits::RANGE);
+        let after = between.after.as_ref().map(txn::version_of);
+        let before = between.before.as_ref().map(txn::version_of);
+        let (mut sliced, mut rows) = (Sliced::default(), Vec::new());
+        let next = self.store.scan_some(&slice.keys, slice.at, limits.keys, &mut |version| {
+            sliced.keys += 1;
+            if !txn::passes(&slice.request, version.create, version.modified) {
+                return true;
+            }
+            let shown = txn::shown(&slice.request, version);
+            let row = if order.needs_values() { version } else { shown };
+            if after.is_none_or(|after| order.compare(&after, &row).is_lt()) {
+                sliced.rows += 1;
+                sliced.bytes += field_bytes(shown.kv_len());
+                if before.is_none_or(|before| order.compare(&row, &before).is_lt()) {
+                    rows.push(row);
+                }
+            }
+            sliced.cost_bytes += row.key.len() + row.value.len();
+            sliced.cost_bytes < limits.bytes
+        });
+        if rows.len() > slice.rows_max {
+            rows.select_nth_unstable_by(slice.rows_max, |a, b| order.compare(a, b));
+            rows.truncate(slice.rows_max);
+        }
+        if !slice.allows_large_rows && rows.iter().any(|row| row.kv_len() > LARGE_ROW_BYTES) {
+            return Sliced { has_large_row: true, ..sliced };
+        }
+        Sliced { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
+    }
+
+    /// Returns about `max_bytes` of the events in `range`, from position `from` through revision
+    /// `through`. Splits a revision only if it is large.
+    #[must_use]
+    pub fn history(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        previous: bool,
+        max_bytes: usize,
+    ) -> HistoryReply {
+        let mut events: Vec<Event> = Vec::new();
+        let (mut bytes, mut of_revision) = (0, 0);
+        let next = self.store.history_some(range, from, through, SKIPPED_MAX, &mut |version| {
+            if events.last().is_some_and(|last| last.revision != version.modified) {
+                of_revision = 0;
+            }
+            let is_large =
+                of_revision >= self.limits.chunk_writes || bytes > max_bytes + 4 * CHUNK_BYTES;
+            if bytes > max_bytes && (of_revision == 0 || is_large) {
+                return false;
+            }
+            let event = self.event(version, previous);
+            (bytes, of_revision) = (bytes + event.bytes(), of_revision + 1);
+            events.push(event);
+            true
+        });
+        HistoryReply { events, next: next.unwrap_or((through.next(), 0)) }
+    }
+
+    /// Reads what a cross-shard transaction needs from `owned`, the ranges it has latched on this
+    /// shard.
+    pub fn read_for_txn(&self, reads: &mut TxnReads, owned: &[KeyRange], context: Context<'_>) {
+        let TxnReads { footprint, state, .. } = &mut *reads;
+        state.compacted = state.compacted.max(context.compacted);
+        state.current = state.current.max(context.current);
+        state.highest = state.highest.max(self.highest());
+        let leases = footprint.leases.iter();
+        state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));
+        reads.ask(&self.store, owned);
+    }
+}
+
+/// The encoded size of a `kvs` field whose message is `len` bytes.
+fn field_bytes(len: usize) -> u64 {
+    (1 + encoded_len_varint(len as u64) + len) as u64
+}
+
+/// Appends `kvs` as `RangeResponse.kvs` fields.
+pub fn encode_kvs(kvs: &[cored_proto::mvccpb::KeyValue], out: &mut BytesMut) {
+    for kv in kvs {
+        out.put_u8(KVS_TAG);
+        kv.encode_length_delimited(out).expect("the buffer grows as needed");
+    }
+}

@@ -1,0 +1,226 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use cored_random::Random;
+use cored_store::lease::Table;
+use cored_store::limits::Limits;
+use cored_store::mvcc::base::{Base, Mapped};
+use cored_store::mvcc::build::{Memory, image};
+use cored_store::redo::{Reader, Seen, SeenChange};
+use cored_store::txn::reads::TxnReads;
+use cored_store::txn::{self, Footprint, Refusal};
+use cored_store::types::{KeyRange, LeaseId, Revision};
+use pb::request_op::Request as Op;
+
+use super::{Context, Outgoing, Shard};
+use crate::request::Reply;
+
+/// Runs a transaction at revision 2.
+fn txn(shard: &mut Shard, ops: [Op; 2]) {
+    let mut leases = Table::default();
+    leases.grant(LeaseId(1), 60);
+    let success = ops.map(|op| pb::RequestOp { request: Some(op) }).to_vec();
+    let txn = pb::TxnRequest { success, ..Default::default() };
+    let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision::FIRST };
+    let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
+    let outcome = shard.txn(&txn, context, &mut || Revision(2), &mut batch, &mut outgoing);
+    assert_eq!(outcome.expect("etcd accepts this too").revision, Some(Revision(2)));
+}
+
+fn put_leased() -> Op {
+    Op::RequestPut(pb::PutRequest { key: "x".into(), lease: 1, ..Default::default() })
+}
+
+/// A range_end of `\0` means "all keys from here". The check for duplicate writes ignores it, as in
+/// etcd.
+fn delete_from_x() -> Op {
+    let (key, range_end) = ("x".into(), Bytes::from_static(b"\0"));
+    Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, ..Default::default() })
+}
+
+#[test]
+fn a_key_put_then_deleted_in_one_transaction_has_no_lease() {
+    let mut shard = Shard::new(Limits::SMALL);
+    txn(&mut shard, [put_leased(), delete_from_x()]);
+    assert_eq!(shard.store().newest(b"x").map(|version| version.modified), None);
+    assert!(shard.keys_of(LeaseId(1)).is_empty(), "a revocation would delete the next x");
+}
+
+#[test]
+fn a_key_deleted_then_put_in_one_transaction_keeps_its_lease() {
+    let mut shard = Shard::new(Limits::SMALL);
+    put(&mut shard, 1, "x", 1, 1);
+    txn(&mut shard, [delete_from_x(), put_leased()]);
+    assert_eq!(shard.store().newest(b"x").map(|version| version.lease), Some(LeaseId(1)));
+    assert_eq!(shard.keys_of(LeaseId(1)), ["x"]);
+}
+
+/// 3,000 ranges over 100,000 keys would stall a core for minutes, and nesting allows that many in
+/// one request.
+#[test]
+fn repeated_reads_in_a_transaction_are_limited() {
+    let mut shard = Shard::new(Limits::SMALL);
+    for at in 2..1002 {
+        put(&mut shard, at, &format!("key {at}"), 1, 0);
+    }
+    let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+    let compare =
+        pb::Compare { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
+    let range = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+    let read = |revision| {
+        let range = pb::RangeRequest { revision, ..range.clone() };
+        pb::RequestOp { request: Some(Op::RequestRange(range)) }
+    };
+    let txn = |success| pb::TxnRequest { success, ..Default::default() };
+    let nested = |txn| pb::RequestOp { request: Some(Op::RequestTxn(txn)) };
+    let made: [&dyn Fn(usize) -> pb::TxnRequest; 3] = [
+        &|count| txn(vec![nested(txn(vec![read(0); count]))]),
+        // No key existed at this revision, but the scan takes just as long.
+        &|count| txn(vec![read(1); count]),
+        &|count| pb::TxnRequest { compare: vec![compare.clone(); count], ..txn(Vec::new()) },
+    ];
+    let leases = Table::default();
+    let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision(1001) };
+    let most = Limits::SMALL.txn_repeated_keys / 1000 + 1;
+    for of in made {
+        for (count, expected) in [(most, Ok(None)), (most + 1, Err(Refusal::ReadsTooMuch))] {
+            let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
+            let take = &mut || Revision(1002);
+            let outcome = shard.txn(&of(count), context, take, &mut batch, &mut outgoing);
+            assert_eq!(outcome.map(|outcome| outcome.revision), expected);
+        }
+    }
+}
+
+/// Overlapping deletions, puts within them, and ranges before and after them.
+fn random_operation(random: &mut Random) -> Op {
+    let mut key = || Bytes::from(vec![b'a' + random.below(16) as u8]);
+    let (key, end) = (key(), key());
+    let range_end = [Bytes::new(), Bytes::from_static(b"\0"), end][random.index(3)].clone();
+    match random.below(3) {
+        0 => Op::RequestPut(pb::PutRequest { key, value: "new".into(), ..Default::default() }),
+        1 => {
+            let prev_kv = random.one_in(3);
+            Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv })
+        }
+        _ => {
+            let (limit, count_only) = (random.below(3) as i64, random.one_in(3));
+            let range = pb::RangeRequest { key, range_end, ..Default::default() };
+            Op::RequestRange(pb::RangeRequest { limit, count_only, ..range })
+        }
+    }
+}
+
+#[test]
+fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step() {
+    let (leases, at) = (Table::default(), Revision(100));
+    let context = Context { leases: &leases, compacted: Revision::ZERO, current: at.prev() };
+    for seed in 0..3000 {
+        let (random, mut shard) = (&mut Random::new(seed), Shard::new(Limits::SMALL));
+        for (revision, key) in (2..).zip('a'..='p').filter(|_| !random.one_in(4)) {
+            put(&mut shard, revision, &key.to_string(), 1, 0);
+        }
+        let success = (0..5).map(|_| pb::RequestOp { request: Some(random_operation(random)) });
+        let request = pb::TxnRequest { success: success.collect(), ..Default::default() };
+
+        let mut reads = TxnReads::new(request.clone(), Footprint::of(&request), Limits::SMALL);
+        for (start, end) in [(&b"\0"[..], &b"h"[..]), (b"h", b"\0")] {
+            shard.read_for_txn(&mut reads, &[KeyRange::from_request(start, end)], context);
+            while reads.has_unlisted() {
+                shard.read_for_txn(&mut reads, &[], context);
+            }
+        }
+        let (_, plan, mut gathered) = reads.finish();
+        let mut chunked = txn::execute(&mut gathered, &request, &plan, &mut || at);
+        txn::fill_headers(&mut chunked.response, at.prev());
+
+        let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
+        let outcome = shard.txn(&request, context, &mut || at, &mut batch, &mut outgoing);
+        let Reply::Txn(response) = outcome.expect("valid").reply else { panic!("a transaction") };
+        assert_eq!(chunked.response, response, "seed {seed}");
+        let writes = match Reader::new(&batch).record().expect("valid") {
+            Some(Seen::Write { writes, .. }) => writes.collect(),
+            _ => Vec::new(),
+        };
+        assert_eq!(gathered.writes.writes().collect::<Vec<_>>(), writes, "seed {seed}");
+    }
+}
+
+fn put(shard: &mut Shard, at: i64, key: &str, version: i64, lease: i64) {
+    let (create, lease) = (Revision(at + 1 - version), LeaseId(lease));
+    let change = SeenChange::Put { value: b"v", create, version, lease };
+    shard.install_seen((Revision(at), 0), key.as_bytes(), change, &mut Outgoing::default());
+}
+
+fn to_letter(end: &str) -> KeyRange {
+    KeyRange { start: Vec::new(), end: Some(end.as_bytes().to_vec()) }
+}
+
+fn from_letter(start: &str) -> KeyRange {
+    KeyRange { start: start.as_bytes().to_vec(), end: None }
+}
+
+/// A checkpoint at revision 7 with the keys `a` to `f`, every second one with a lease.
+fn checkpoint() -> Arc<Base> {
+    let mut shard = Shard::new(Limits::SMALL);
+    for (at, key) in (2..).zip(["a", "b", "c", "d", "e", "f"]) {
+        put(&mut shard, at, key, 1, at % 2 * 9);
+    }
+    shard.freeze(Revision(7));
+    let frozen = shard.store().frozen().expect("just frozen").clone();
+    let mut file = Memory::new(1);
+    let blocks = image(&mut file, None, &[&*frozen], Revision::ZERO).expect("one block");
+    let files: BTreeMap<u64, Mapped> = [(1, Arc::new(file.bytes) as Mapped)].into();
+    let base = Arc::new(Base::open(Revision(7), blocks, files).expect("what was just built"));
+    shard.swap(base.clone());
+    assert_eq!(shard.keys_of(LeaseId(9)), ["b", "d", "f"], "a checkpoint keeps leases attached");
+    base
+}
+
+#[test]
+fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
+    let base = checkpoint();
+    let mut low = Shard::new(Limits::SMALL);
+    let mut high = Shard::new(Limits::SMALL);
+    low.set_base(base.clone(), vec![to_letter("c")]).expect("not corrupt");
+    high.set_base(base, vec![from_letter("c")]).expect("not corrupt");
+    assert_eq!(low.keys_of(LeaseId(9)), ["b"], "each shard has its own");
+    assert_eq!(high.keys_of(LeaseId(9)), ["d", "f"]);
+
+    // A key gets another lease, one loses its lease, and one gets its first lease.
+    put(&mut high, 8, "d", 2, 5);
+    put(&mut high, 9, "f", 2, 0);
+    put(&mut high, 10, "e", 2, 9);
+    assert_eq!(high.keys_of(LeaseId(9)), ["e"]);
+    assert_eq!(high.keys_of(LeaseId(5)), ["d"]);
+    assert_eq!(high.keys_of_at(LeaseId(9), Revision(10)), ["e"]);
+    assert_eq!(high.keys_of_at(LeaseId(9), Revision(8)), ["f"]);
+    assert_eq!(high.keys_of_at(LeaseId(9), Revision(7)), ["d", "f"]);
+
+    let outgoing = &mut Outgoing::default();
+    high.install_seen((Revision(11), 0), b"e", SeenChange::Delete, outgoing);
+    assert!(high.keys_of(LeaseId(9)).is_empty());
+}
+
+#[test]
+fn a_range_move_transfers_the_leases_of_checkpointed_keys() {
+    let base = checkpoint();
+    let (mut from, mut to) = (Shard::new(Limits::SMALL), Shard::new(Limits::SMALL));
+    from.set_base(base.clone(), vec![KeyRange::all()]).expect("not corrupt");
+    to.set_base(base, Vec::new()).expect("not corrupt");
+    put(&mut from, 8, "e", 2, 9);
+    let (moving, last) = from.export(&from_letter("d"), 1 << 20);
+    assert!(last);
+    assert_eq!(moving.leases.len(), 3, "d, f and what is in memory");
+    from.own(vec![to_letter("d")]);
+    to.own(vec![from_letter("d")]);
+    to.import(moving);
+    assert_eq!(from.keys_of(LeaseId(9)), ["b"]);
+    assert_eq!(to.keys_of(LeaseId(9)), ["d", "e", "f"]);
+    let keys = |shard: &Shard| shard.store().count(&KeyRange::all(), None);
+    assert_eq!((keys(&from), keys(&to)), (3, 3));
+    assert_eq!(to.store().newest(b"e").map(|v| v.version), Some(2));
+    assert_eq!(from.store().newest(b"e"), None);
+}

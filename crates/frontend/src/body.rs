@@ -1,0 +1,210 @@
+//! Response bodies: empty, a single buffer, one framed message with trailers, a large response
+//! ([`Long`]), or a stream ([`Relay`]). This module knows gRPC's framing, but not the messages
+//! inside.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf, Bytes};
+use cored_api::memory::{Account, Held};
+use cored_api::status::Status;
+use http::Response;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+
+use super::json;
+use super::long::{BrokenOff, Long};
+use super::relay::Relay;
+
+/// Size of a gRPC frame header: one byte of flags and four bytes of message length.
+pub(super) const FRAME_HEAD_BYTES: usize = 5;
+
+/// A chunk of a body. The frame header is stored separately to avoid copying the message.
+#[derive(Debug)]
+pub struct Chunk {
+    head: [u8; FRAME_HEAD_BYTES],
+    /// How many bytes of the header have been consumed.
+    at: u8,
+    rest: Bytes,
+    /// Response memory that stays reserved until the chunk has been sent.
+    held: Held,
+    /// Notifies the body, on drop, that the chunk has been sent.
+    _unsent: Option<Unsent>,
+}
+
+/// Counts a body's unsent chunks. hyper polls for the next chunk before it has sent the previous
+/// one, so a body that releases memory when it finishes must first wait for them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Unsent(Rc<RefCell<Option<Waker>>>);
+
+impl Unsent {
+    /// Tracks `chunk` until it is dropped.
+    pub(super) fn add(&self, chunk: Chunk) -> Chunk {
+        Chunk { _unsent: Some(self.clone()), ..chunk }
+    }
+
+    /// Ready when all chunks have been sent.
+    pub(super) fn poll_none(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if Rc::strong_count(&self.0) == 1 {
+            return Poll::Ready(());
+        }
+        *self.0.borrow_mut() = Some(cx.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        let waiting = self.0.take();
+        waiting.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl Chunk {
+    /// Prefixes a message with its frame header.
+    #[must_use]
+    pub fn framed(message: Bytes) -> Chunk {
+        Chunk::begun(message.len() as u32, message)
+    }
+
+    /// Frames a unary response. `held` is released once it has been sent.
+    pub(super) fn message(message: Bytes, held: Held) -> Chunk {
+        Chunk { held, ..Chunk::framed(message) }
+    }
+
+    /// Like [`Chunk::message`], with the compressed flag set.
+    pub(super) fn compressed(message: Bytes, held: Held) -> Chunk {
+        let mut chunk = Chunk::message(message, held);
+        chunk.head[0] = 1;
+        chunk
+    }
+
+    /// The frame header for a message of `len_bytes`, followed by the message's first part.
+    pub(super) fn begun(len_bytes: u32, part: Bytes) -> Chunk {
+        let head = frame_head(len_bytes);
+        Chunk { head, at: 0, rest: part, held: Held::default(), _unsent: None }
+    }
+
+    /// Bytes without a header.
+    pub(super) fn plain(bytes: Bytes) -> Chunk {
+        let (head, at) = ([0; FRAME_HEAD_BYTES], FRAME_HEAD_BYTES as u8);
+        Chunk { head, at, rest: bytes, held: Held::default(), _unsent: None }
+    }
+}
+
+/// The frame header of an uncompressed message.
+pub(super) fn frame_head(len_bytes: u32) -> [u8; FRAME_HEAD_BYTES] {
+    let len = len_bytes.to_be_bytes();
+    [0, len[0], len[1], len[2], len[3]]
+}
+
+impl Buf for Chunk {
+    fn remaining(&self) -> usize {
+        FRAME_HEAD_BYTES - usize::from(self.at) + self.rest.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        match usize::from(self.at) {
+            FRAME_HEAD_BYTES => &self.rest,
+            at => &self.head[at..],
+        }
+    }
+
+    fn advance(&mut self, count: usize) {
+        let of_head = count.min(FRAME_HEAD_BYTES - usize::from(self.at));
+        self.at += of_head as u8;
+        self.rest.advance(count - of_head);
+        self.held.received(count);
+    }
+}
+
+pub(super) enum Body {
+    /// An empty or exhausted body.
+    Nothing,
+    /// The whole body in one buffer.
+    Whole(Bytes, Held),
+    /// A response that is produced as the client receives it.
+    Long(Box<Long>),
+    /// The messages of a streaming call.
+    Stream(Box<Relay>),
+}
+
+/// Reserves memory for a small response, such as an error, until the client has received it. Large
+/// responses reserve theirs before they are built.
+///
+/// If the wait queue is full, substitutes an error that leaves the request's outcome unknown.
+pub(super) async fn reserved(mut response: Response<Body>, memory: &Account) -> Response<Body> {
+    if let Body::Whole(bytes, held) = response.body_mut()
+        && held.is_none()
+    {
+        let len_bytes = bytes.len();
+        match memory.hold(len_bytes, len_bytes).await {
+            Ok(reserved) => *held = reserved.sends(len_bytes),
+            Err(_) => return json::failed(&Status::TIMEOUT),
+        }
+    }
+    response
+}
+
+impl HttpBody for Body {
+    type Data = Chunk;
+    type Error = BrokenOff;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Chunk>, BrokenOff>>> {
+        match &mut *self {
+            Body::Stream(relay) => return relay.poll_frame(cx).map(|frame| frame.map(Ok)),
+            Body::Long(long) => return long.poll_frame(cx),
+            _ => {}
+        }
+        match std::mem::replace(&mut *self, Body::Nothing) {
+            Body::Whole(bytes, held) => {
+                Poll::Ready(Some(Ok(Frame::data(Chunk { held, ..Chunk::plain(bytes) }))))
+            }
+            _ => Poll::Ready(None),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Body::Nothing)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Body::Nothing => SizeHint::with_exact(0),
+            Body::Whole(bytes, _) => SizeHint::with_exact(bytes.len() as u64),
+            // Like other gRPC servers, send no content-length.
+            _ => SizeHint::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use cored_api::memory::Memory;
+    use futures_lite::future::{block_on, poll_once};
+    use http::StatusCode;
+
+    use super::*;
+    use crate::pages;
+
+    #[test]
+    fn a_response_becomes_an_error_if_the_wait_queue_is_full() {
+        let memory = Memory::new(1, 256 << 20, Duration::MAX);
+        let (one, other) = (memory.account(), memory.account());
+        block_on(async {
+            let _all = one.hold(1, 0).await.expect("nothing waits");
+            let mut waits = pin!(one.hold(1, 256 << 20));
+            assert!(poll_once(&mut waits).await.is_none());
+            let response = poll_once(reserved(pages::missing(), &other)).await;
+            let response = response.expect("it does not wait");
+            assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        });
+    }
+}

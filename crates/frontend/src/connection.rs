@@ -1,0 +1,217 @@
+//! Serves one connection. Detects HTTP/2 or HTTP/1.1 from the first bytes, and closes the
+//! connection gracefully on shutdown. For HTTP/1.1, it polls hyper and flushes the output after
+//! each poll.
+
+use std::convert::Infallible;
+use std::future::{Future, poll_fn};
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use cored_api::memory::Account;
+use cored_http2::PREFACE;
+use futures_lite::future::or;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{HttpService, service_fn};
+
+use super::body::Body;
+use super::clock::Sleep;
+use super::listen::Connection;
+use super::listener::Offer;
+use super::socket::{Buffers, Owner, Socket};
+use super::stop::{Stage, Ticket};
+use super::{Calls, Front, FrontEvent, Origin, http2, route, websocket};
+
+/// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
+/// more by default, but no client needs it.
+pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// Timeout for flushing the remaining output on close.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl<C> Owner for Front<C> {
+    fn buffers(&self) -> &Buffers {
+        &self.buffers
+    }
+
+    fn received(&self, count: usize) {
+        self.received.set(Instant::now());
+        self.report(FrontEvent::BytesReceived { count });
+    }
+
+    fn sent(&self, count: usize) {
+        self.report(FrontEvent::BytesSent { count });
+    }
+}
+
+/// Serves a connection until it is closed.
+pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection) {
+    let Connection { stream, session, offer, admission } = connection;
+    let mut ticket = front.stop.join();
+    let common_name = session.as_ref().and_then(|session| session.common_name().cloned());
+    let memory = front.answers.account();
+    let origin = Rc::new(Origin {
+        offer,
+        is_secure: session.is_some(),
+        common_name,
+        has_certificate: session.as_ref().is_some_and(|session| session.has_peer_certificate()),
+        client: super::listen::remote_address(&stream),
+        memory: memory.clone(),
+        upgrade: Default::default(),
+    });
+    let socket = match Socket::new(Rc::clone(&front), stream, session) {
+        Ok(socket) => socket,
+        Err(error) => return tracing::warn!(%error, "cannot serve a connection"),
+    };
+    let admission = admission.watch(socket.fd());
+    let head = front.clock.sleep(front.config.limits.head_timeout);
+    let Some(is_http2) = speaks_http2(&socket, &mut ticket, head).await else {
+        return;
+    };
+    let stalls = detect_stall(&front, &memory);
+    let served = if is_http2 {
+        or(http2::serve(&front, &origin, &socket, &mut ticket), stalls).await
+    } else if offer == Offer::Grpc {
+        Err(Ended::NoGrpc)
+    } else {
+        let (of_calls, of_service) = (Rc::clone(&front), Rc::clone(&origin));
+        let service = service_fn(move |request| {
+            let (front, origin) = (Rc::clone(&of_calls), Rc::clone(&of_service));
+            // Boxed, because hyper moves the future several times.
+            Box::pin(
+                async move { Ok::<_, Infallible>(route::answer(&front, &origin, request).await) },
+            )
+        });
+        let mut connection = http1_settings(&front).serve_connection(socket.clone(), service);
+        let driven = drive(&front, Pin::new(&mut connection), &socket, &mut ticket);
+        let served = or(driven, stalls).await;
+        match origin.upgrade.take() {
+            Some(upgrade) if served.is_ok() => {
+                let early = connection.into_parts().read_buf;
+                let websocket =
+                    websocket::serve(&front, &origin, *upgrade, socket.clone(), early, &mut ticket);
+                let websocket = async { websocket.await.map_err(Ended::Socket) };
+                or(websocket, detect_stall(&front, &memory)).await
+            }
+            _ => served,
+        }
+    };
+    // Keep discarding input while closing. Otherwise a late frame such as a ping would make the OS
+    // reset the connection, and the client could lose the last bytes.
+    let must_discard =
+        is_http2 && served.is_ok() || matches!(served, Err(Ended::Http2(_) | Ended::NoGrpc));
+    if let Err(error) = served {
+        tracing::debug!(%error, "connection closed abnormally");
+    }
+    let mut timeout = front.clock.sleep(FLUSH_TIMEOUT);
+    poll_fn(|cx| match (socket.poll_close(must_discard, cx), ticket.stage(cx)) {
+        (Poll::Ready(()), _) | (_, Stage::Cut) => Poll::Ready(()),
+        _ => Pin::new(&mut timeout).poll(cx),
+    })
+    .await;
+    drop(admission);
+}
+
+/// Completes if the client receives a response too slowly; see [`Account::begin_round`]. Must be
+/// polled whenever the connection is, because nothing wakes it when a response starts sending.
+async fn detect_stall<C>(front: &Front<C>, memory: &Account) -> Result<(), Ended> {
+    loop {
+        poll_fn(|_| if memory.is_sending() { Poll::Ready(()) } else { Poll::Pending }).await;
+        front.clock.sleep(front.answers.round()).await;
+        if memory.begin_round() {
+            return Err(Ended::Unread);
+        }
+    }
+}
+
+fn http1_settings<C>(front: &Front<C>) -> http1::Builder {
+    let mut settings = http1::Builder::new();
+    settings
+        .timer(front.clock.clone())
+        // Otherwise hyper copies the whole response, releasing its reservation before the client
+        // has received it.
+        .writev(true)
+        .header_read_timeout(front.config.limits.head_timeout)
+        .max_buf_size(HEAD_BYTES_MAX);
+    settings
+}
+
+/// Detects HTTP/2 from the first bytes. Returns `None` on timeout, disconnect or shutdown.
+async fn speaks_http2<O: Owner>(
+    socket: &Socket<O>,
+    ticket: &mut Ticket,
+    mut timeout: Sleep,
+) -> Option<bool> {
+    poll_fn(|cx| {
+        if ticket.stage(cx) != Stage::Serving || Pin::new(&mut timeout).poll(cx).is_ready() {
+            return Poll::Ready(None);
+        }
+        socket.begin_turn();
+        socket.poll_begins_with(cx, PREFACE).map(Result::ok)
+    })
+    .await
+}
+
+/// Polls hyper until the connection closes, flushing its output after each poll.
+async fn drive<S, C>(
+    front: &Front<C>,
+    mut connection: Pin<&mut http1::Connection<Socket<Front<C>>, S>>,
+    socket: &Socket<Front<C>>,
+    ticket: &mut Ticket,
+) -> Result<(), Ended>
+where
+    S: HttpService<Incoming, ResBody = Body>,
+    S::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let mut is_draining = false;
+    poll_fn(|cx: &mut Context<'_>| {
+        match ticket.stage(cx) {
+            Stage::Serving => {}
+            Stage::Draining if is_draining => {}
+            Stage::Draining => {
+                is_draining = true;
+                connection.as_mut().graceful_shutdown();
+            }
+            Stage::Cut => return Poll::Ready(Err(Ended::Cut)),
+        }
+        socket.begin_turn();
+        loop {
+            let polled = connection.as_mut().poll(cx).map_err(Ended::Http1);
+            let answers = socket.output_bytes() > 0;
+            let sent = match socket.poll_send(cx) {
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(Ended::Socket(error))),
+                sent => sent.is_ready(),
+            };
+            // A lone client often sends its next request within microseconds, so a short blocking
+            // wait is cheaper than parking the executor.
+            let should_linger =
+                polled.is_pending() && answers && sent && front.incoming.is_single();
+            if !should_linger || !socket.linger(&front.config.linger) {
+                return polled;
+            }
+        }
+    })
+    .await
+}
+
+/// Why a connection was closed or lost.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Ended {
+    #[error("the member is shutting down")]
+    Cut,
+    #[error("the client receives responses too slowly")]
+    Unread,
+    #[error("keepalive ping timed out")]
+    Silent,
+    #[error("HTTP/1.1 protocol error or client disconnect")]
+    Http1(#[source] hyper::Error),
+    #[error("this address only accepts gRPC")]
+    NoGrpc,
+    #[error("HTTP/2 protocol error")]
+    Http2(#[source] cored_http2::Ended),
+    #[error("the socket failed")]
+    Socket(#[source] io::Error),
+}

@@ -1,0 +1,487 @@
+//! gRPC over HTTP/2: resolves the method, reads metadata and frames, and writes the status. Error
+//! messages and codes match grpc-go, which etcd uses.
+
+use std::borrow::Cow;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use cored_http2::{End, Head};
+use cored_proto::{Kind, METHODS};
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http_body::Body as HttpBody;
+
+pub use super::body::Chunk;
+use cored_api::status::{Code, Status};
+use cored_api::stream::{self, Responses};
+use cored_api::{Caller, Response as Message};
+use cored_net::runtime;
+
+use super::body::{Body, FRAME_HEAD_BYTES};
+use super::budget::{Budget, RequestShare};
+use super::clock::Sleep;
+use super::deadline;
+use super::http2::{Exchange, fields};
+use super::long::Long;
+use super::relay::{Frames, Relay};
+use super::{Call, Calls, Front, Origin, gzip};
+
+const GRPC: &str = "application/grpc";
+
+/// Maximum length of a path or other client value echoed in an error.
+const TEXT_BYTES_MAX: usize = 256;
+
+/// The header prefix for metadata in the JSON gateway.
+const GATEWAY_PREFIX: &[u8] = b"grpc-metadata-";
+
+/// Statics, because cloning these is free, whereas building one per response would allocate.
+static STATUS: HeaderName = HeaderName::from_static("grpc-status");
+static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+
+/// Whether a content type is gRPC's, with or without a subtype (`+proto`) or parameters (`;…`).
+pub(super) fn is_grpc(content_type: &[u8]) -> bool {
+    match content_type.strip_prefix(GRPC.as_bytes()) {
+        Some(rest) => matches!(rest.first(), None | Some(b'+' | b';')),
+        None => false,
+    }
+}
+
+/// Shared headers and trailers, used by nearly all responses.
+pub(super) struct Heads {
+    opening: Rc<Head>,
+    success: Rc<Head>,
+}
+
+impl Default for Heads {
+    fn default() -> Self {
+        let opening = Head::repeated().with(":status", "200").with("content-type", GRPC);
+        let success = Head::repeated().with("grpc-status", "0");
+        Heads { opening: opening.into(), success: success.into() }
+    }
+}
+
+/// The parsed request headers of a call.
+#[derive(Clone)]
+pub(super) struct Asked {
+    /// An index into [`METHODS`].
+    method: usize,
+    caller: Caller,
+    is_gzip: bool,
+    timeout: Option<Duration>,
+    /// The response headers.
+    opening: Rc<Head>,
+}
+
+/// Parses a call's request headers. On failure, returns the complete error response.
+pub(super) fn asked<C>(front: &Front<C>, origin: &Origin, head: &Head) -> Result<Asked, Head> {
+    let (verb, path) = (text(head, ":method"), text(head, ":path"));
+    if verb != "POST" {
+        let text = format!("Received a HEADERS frame with :method {verb:?} which should be POST");
+        return Err(refused("405", &Status { code: Code::Internal, message: text.into() }));
+    }
+    let content_type = head.get("content-type").unwrap_or_default();
+    // The response must echo the request's subtype, such as `application/grpc+proto`.
+    let has_subtype = content_type.get(GRPC.len()) == Some(&b'+');
+    let opening = match has_subtype && content_type.len() <= TEXT_BYTES_MAX {
+        true => Head::default().with(":status", "200").with("content-type", content_type).into(),
+        false => Rc::clone(&front.heads.opening),
+    };
+    let Some(&method) = front.methods.get(&*path) else {
+        return Err(failed(&opening, &unknown(&path)));
+    };
+    let (caller, encoding) = metadata(head.iter(), origin, false);
+    let is_gzip = encoding.as_deref() == Some(gzip::NAME);
+    if let Some(encoding) = encoding.filter(|_| !is_gzip) {
+        let encoding = &encoding[..encoding.floor_char_boundary(TEXT_BYTES_MAX)];
+        let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
+        let status = Status { code: Code::Unimplemented, message: text.into() };
+        return Err(failed(&opening, &status));
+    }
+    let timeout =
+        deadline::of(head.get(deadline::NAME)).map_err(|status| refused("400", &status))?;
+    Ok(Asked { method, caller, is_gzip, timeout, opening })
+}
+
+/// Returns a truncated header value. Errors echo it, and HPACK lets a few bytes refer to a large
+/// one.
+fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
+    let value = head.get(name).unwrap_or_default();
+    String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)])
+}
+
+/// Starts a call.
+pub(super) fn call<C: Calls>(front: &Rc<Front<C>>, asked: Asked, exchange: Exchange) {
+    let call = Call::begin(&front.config, asked.method);
+    let timer = asked.timeout.map(|timeout| front.clock.sleep(timeout));
+    let front = Rc::clone(front);
+    let early = exchange.take_whole();
+    let is_unary = METHODS[asked.method].kind == Kind::Unary;
+    if is_unary
+        && let Some(message) = early.as_ref().and_then(only_message)
+        && message.len() <= front.config.limits.message_bytes_max
+    {
+        // Boxed, because the executors move a future several times before they poll it.
+        return runtime::spawn(Box::pin(unary(front, call, asked, message, timer, exchange)));
+    }
+    let body = exchange.body(early.unwrap_or_default());
+    let bytes_max = front.config.limits.message_bytes_max;
+    let partial = front.partial.of(asked.caller.memory.number());
+    let mut messages = Messages::new(body, bytes_max, &partial);
+    messages.is_gzip = asked.is_gzip;
+    if is_unary {
+        runtime::spawn(buffered_unary(front, call, asked, messages, timer, exchange));
+    } else {
+        runtime::spawn(streaming(front, call, asked, messages, timer, exchange));
+    }
+}
+
+/// Returns the message if `body` consists of exactly one uncompressed frame.
+fn only_message(body: &Bytes) -> Option<Bytes> {
+    let head = body.first_chunk::<FRAME_HEAD_BYTES>()?;
+    let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
+    (head[0] == 0 && body.len() == FRAME_HEAD_BYTES + len).then(|| body.slice(FRAME_HEAD_BYTES..))
+}
+
+/// Serves a unary call whose message has not fully arrived yet.
+async fn buffered_unary<C, B>(
+    front: Rc<Front<C>>,
+    mut call: Call,
+    asked: Asked,
+    mut messages: Messages<B>,
+    mut timer: Option<Sleep>,
+    exchange: Exchange,
+) where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin + 'static,
+{
+    let message = async {
+        match messages.next().await? {
+            Some(message) => Ok(message),
+            None => Err(Status::fixed(Code::Unknown, "EOF")),
+        }
+    };
+    match exchange.wait(&mut timer, pin!(message)).await {
+        None => {}
+        Some(Ok(message)) => Box::pin(unary(front, call, asked, message, timer, exchange)).await,
+        Some(Err(status)) => {
+            call.ends(status.code);
+            exchange.answer(&failed(&asked.opening, &status).into(), None, End::Last);
+        }
+    }
+}
+
+async fn unary<C: Calls>(
+    front: Rc<Front<C>>,
+    mut call: Call,
+    asked: Asked,
+    message: Bytes,
+    mut timer: Option<Sleep>,
+    exchange: Exchange,
+) {
+    call.message_received();
+    let Asked { mut caller, is_gzip, opening, .. } = asked;
+    caller.arrived = Some(front.received.get());
+    let answer = pin!(Rc::clone(&front.calls).unary(&METHODS[call.method], caller, message));
+    let Some(answer) = exchange.wait(&mut timer, answer).await else { return };
+    match answer {
+        Ok(Message::Whole(message, held)) => {
+            call.ends(Code::Ok);
+            call.message_sent();
+            let success = End::Trailers(Rc::clone(&front.heads.success));
+            if !is_gzip || message.is_empty() {
+                return exchange.answer(&opening, Some(Chunk::message(message, held)), success);
+            }
+            let message = Box::pin(gzip::deflate(message)).await;
+            let held = held.sends(message.len());
+            let opening = opening.extended().with("grpc-encoding", gzip::NAME);
+            exchange.answer(&opening.into(), Some(Chunk::compressed(message, held)), success);
+        }
+        Ok(Message::Long(long)) => {
+            let body = Body::Long(Box::new(Long::grpc(long, call)));
+            Box::pin(exchange.send(&opening, body)).await;
+        }
+        Err(status) => {
+            call.ends(status.code);
+            exchange.answer(&failed(&opening, &status).into(), None, End::Last);
+        }
+    }
+}
+
+/// Serves a call that streams its requests, its responses, or both.
+async fn streaming<C, B>(
+    front: Rc<Front<C>>,
+    call: Call,
+    asked: Asked,
+    messages: Messages<B>,
+    timer: Option<Sleep>,
+    exchange: Exchange,
+) where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin + 'static,
+{
+    let method = &METHODS[call.method];
+    let (responses, output) = stream::pair();
+    let (input, requests) = stream::pair();
+    let handler = Rc::clone(&front.calls).stream(method, asked.caller, requests, responses);
+    let pump = pump(messages, method.kind, input);
+    let (handler, pump, writing) = (Box::pin(handler), Box::pin(pump), Box::new(Frames));
+    let relay = Relay::new(call, handler, pump, output, writing, &front.stop, timer);
+    exchange.send(&asked.opening, Body::Stream(Box::new(relay))).await;
+}
+
+/// Forwards the client's messages to the handler, with backpressure. A server-streaming handler
+/// gets only the first.
+async fn pump<B>(mut messages: Messages<B>, kind: Kind, input: Responses)
+where
+    B: HttpBody<Data = Bytes> + Unpin,
+{
+    loop {
+        match messages.next().await {
+            Ok(Some(message)) => input.push(message),
+            Ok(None) => return input.end(Ok(())),
+            Err(status) => return input.end(Err(status)),
+        }
+        if kind == Kind::ServerStream {
+            return input.end(Ok(()));
+        }
+        if !input.ready().await {
+            return;
+        }
+    }
+}
+
+/// Extracts the caller from a non-gRPC request.
+pub(super) fn caller(headers: &HeaderMap, origin: &Origin) -> Caller {
+    let headers = headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
+    metadata(headers, origin, true).0
+}
+
+/// Extracts the caller and the compression name, if any. A single pass over the few headers is
+/// cheaper than looking up each name.
+///
+/// With `json`, only `Authorization` and headers prefixed with [`GATEWAY_PREFIX`] are metadata, as
+/// in grpc-gateway.
+fn metadata<'a>(
+    headers: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    origin: &Origin,
+    json: bool,
+) -> (Caller, Option<String>) {
+    let (common_name, memory) = (origin.common_name.clone(), origin.memory.clone());
+    let client = origin.client;
+    let mut caller = Caller { json, common_name, memory, client, ..Caller::default() };
+    let mut authorization = None;
+    let mut encoding = None;
+    for (name, value) in headers {
+        let Some(text) = std::str::from_utf8(value).ok().filter(|text| text.is_ascii()) else {
+            continue;
+        };
+        let name = match name.strip_prefix(GATEWAY_PREFIX) {
+            Some(name) if json => name,
+            _ if json && name != b"authorization" => continue,
+            _ => name,
+        };
+        let place = match name {
+            b"token" => &mut caller.token,
+            b"authorization" => &mut authorization,
+            b"client-api-version" => &mut caller.client_api_version,
+            b"grpc-encoding" if text != "identity" => &mut encoding,
+            // As in etcd, a proxy sends this so that its own certificate is not used to identify
+            // its clients.
+            b"grpcgateway-accept" => {
+                caller.common_name = None;
+                continue;
+            }
+            b"hasleader" => {
+                caller.requires_leader = text == "true";
+                continue;
+            }
+            _ => continue,
+        };
+        // For a repeated header, the first value wins.
+        place.get_or_insert_with(|| text.to_owned());
+    }
+    if let Some(token) = caller.token.take().or(authorization) {
+        let bare = token.strip_prefix("Bearer ").map(str::to_owned);
+        caller.token = Some(bare.unwrap_or(token));
+    }
+    (caller, encoding)
+}
+
+/// grpc-go's status for an unknown method path.
+fn unknown(path: &str) -> Status {
+    let name = path.strip_prefix('/').unwrap_or(path);
+    let text = match name.rsplit_once('/') {
+        None => format!("malformed method name: {path:?}"),
+        Some((service, method)) if METHODS.iter().any(|known| known.service == service) => {
+            format!("unknown method {method} for service {service}")
+        }
+        Some((service, _)) => format!("unknown service {service}"),
+    };
+    Status { code: Code::Unimplemented, message: text.into() }
+}
+
+/// A trailers-only response, for a call that failed before its first message.
+fn failed(opening: &Head, status: &Status) -> Head {
+    let mut headers = HeaderMap::with_capacity(2);
+    status_headers(Some(status), &mut headers);
+    fields(opening.extended(), &headers)
+}
+
+/// The response to a call that is rejected before it starts, with HTTP status `http`.
+pub(super) fn refused(http: &str, status: &Status) -> Head {
+    let opening = Head::default().with(":status", http).with("content-type", GRPC);
+    failed(&opening, status)
+}
+
+/// grpc-go's response to an HTTP/2 request for a gRPC method with a non-gRPC content type.
+pub(super) fn wrong_content_type(head: &Head) -> Head {
+    let text = format!("invalid gRPC request content-type {:?}", text(head, "content-type"));
+    let status = Status { code: Code::InvalidArgument, message: text.into() };
+    refused("415", &status)
+}
+
+/// Adds a status to headers or trailers. `None` means success.
+pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
+    const CODES: [&str; 17] = [
+        "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16",
+    ];
+    let code = status.map_or(Code::Ok, |status| status.code) as usize;
+    headers.insert(STATUS.clone(), HeaderValue::from_static(CODES[code]));
+    if let Some(status) = status.filter(|status| !status.message.is_empty()) {
+        // gRPC requires escaping `%` and all bytes that are not printable ASCII.
+        let stays = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'%';
+        let text = HeaderValue::try_from(percent_encoded(status.text(), stays));
+        headers.insert(MESSAGE.clone(), text.expect("only printable ASCII is left"));
+    }
+}
+
+/// Percent-encodes every byte for which `stays` returns false.
+pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String {
+    const HEX: &[u8; 16] = b"0123456789ABCDEF";
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if stays(byte) {
+            out.push(char::from(byte));
+        } else {
+            out.push('%');
+            out.push(char::from(HEX[usize::from(byte >> 4)]));
+            out.push(char::from(HEX[usize::from(byte & 15)]));
+        }
+    }
+    out
+}
+
+/// Reads messages from a request body that arrives in chunks of any size. A message contained in
+/// one chunk is not copied.
+pub struct Messages<B> {
+    body: B,
+    len_max: usize,
+    /// Whether messages may be compressed. Each one has its own flag.
+    is_gzip: bool,
+    /// The unconsumed part of the last chunk.
+    piece: Bytes,
+    /// The start of a message that spans chunks, including its frame header.
+    partial: BytesMut,
+    /// The budget share that covers `partial`.
+    held: RequestShare,
+}
+
+impl<B> Messages<B>
+where
+    B: HttpBody<Data = Bytes> + Unpin,
+{
+    /// Reads messages of at most `len_max` bytes each from `body`.
+    pub fn new(body: B, len_max: usize, budget: &Budget) -> Messages<B> {
+        let (piece, partial) = (Bytes::new(), BytesMut::new());
+        Messages { body, len_max, is_gzip: false, piece, partial, held: budget.share() }
+    }
+
+    /// Returns the next message, or `None` at the end. A malformed, oversized or truncated frame
+    /// yields grpc-go's status.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some((is_compressed, message)) = self.take()? {
+                if !is_compressed {
+                    return Ok(Some(message));
+                }
+                let inflated = gzip::inflate(message, self.len_max, &mut self.held);
+                return Box::pin(inflated).await.map(Some);
+            }
+            self.keep_rest()?;
+            match self.piece().await? {
+                Some(piece) => self.piece = piece,
+                None if self.partial.is_empty() => return Ok(None),
+                None => return Err(Status::fixed(Code::Unknown, "unexpected EOF")),
+            }
+        }
+    }
+
+    /// Returns `(is_compressed, message)` if the next message has fully arrived.
+    fn take(&mut self) -> Result<Option<(bool, Bytes)>, Status> {
+        if self.partial.is_empty() {
+            let Some(&head) = self.piece.first_chunk::<FRAME_HEAD_BYTES>() else {
+                return Ok(None);
+            };
+            let len = self.check(head)?;
+            if self.piece.len() < FRAME_HEAD_BYTES + len {
+                return Ok(None);
+            }
+            self.piece.advance(FRAME_HEAD_BYTES);
+            return Ok(Some((head[0] == 1, self.piece.split_to(len))));
+        }
+        self.fill(FRAME_HEAD_BYTES)?;
+        let Some(head) = self.partial.first_chunk::<FRAME_HEAD_BYTES>() else {
+            return Ok(None);
+        };
+        let (is_compressed, whole) = (head[0] == 1, FRAME_HEAD_BYTES + self.check(*head)?);
+        self.fill(whole)?;
+        if self.partial.len() < whole {
+            return Ok(None);
+        }
+        self.held.release();
+        let mut frame = std::mem::take(&mut self.partial).freeze();
+        frame.advance(FRAME_HEAD_BYTES);
+        Ok(Some((is_compressed, frame)))
+    }
+
+    /// Validates a frame header and returns the message length.
+    fn check(&self, head: [u8; FRAME_HEAD_BYTES]) -> Result<usize, Status> {
+        let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
+        // Check the length first: grpc-go reads the message before it looks at the flag.
+        if len > self.len_max {
+            let max = self.len_max;
+            let text = format!("grpc: received message larger than max ({len} vs. {max})");
+            return Err(Status { code: Code::ResourceExhausted, message: text.into() });
+        }
+        match head[0] {
+            0 => Ok(len),
+            1 if self.is_gzip => Ok(len),
+            1 => Err(Status::fixed(
+                Code::Internal,
+                "grpc: compressed flag set with identity or empty encoding",
+            )),
+            flag => {
+                let text = format!("grpc: received unexpected payload format {flag}");
+                Err(Status { code: Code::Internal, message: text.into() })
+            }
+        }
+    }
+
+    /// Moves bytes from `piece` to `partial` until `partial` has `len` bytes or `piece` is empty.
+    fn fill(&mut self, len: usize) -> Result<(), Status> {
+        let count = len.saturating_sub(self.partial.len()).min(self.piece.len());
+        self.held.add(count)?;
+        self.partial.extend_from_slice(&self.piece.split_to(count));
+        Ok(())
+    }
+
+    fn keep_rest(&mut self) -> Result<(), Status> {
+        self.fill(self.partial.len() + self.piece.len())
+    }
+
+    async fn piece(&mut self) -> Result<Option<Bytes>, Status> {
+        let broken = Status::fixed(Code::Canceled, "context canceled");
+        self.held.next_piece(&mut self.body, broken).await
+    }
+}

@@ -1,0 +1,85 @@
+//! gzip support for clients that send `grpc-encoding: gzip`. As in etcd, their unary responses are
+//! compressed too, unless they are chunked. Stream messages are not: most are too small to benefit.
+
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use cored_api::status::{Code, Status};
+use cored_net::runtime;
+use flate2::Compression;
+use flate2::write::{GzDecoder, GzEncoder};
+
+use super::budget::RequestShare;
+
+/// The value of `grpc-encoding`.
+pub(super) const NAME: &str = "gzip";
+
+/// Input bytes processed between clock checks. Compressed input can expand a thousandfold.
+const STEP_BYTES: usize = 512;
+
+/// How long to run before yielding to other tasks.
+const TURN: Duration = Duration::from_micros(500);
+
+pub(super) async fn deflate(message: Bytes) -> Bytes {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let mut slice_start = Instant::now();
+    for step in message.chunks(STEP_BYTES) {
+        encoder.write_all(step).expect("a Vec grows");
+        pause(&mut slice_start).await;
+    }
+    encoder.finish().expect("a Vec grows").into()
+}
+
+/// Decompresses a message, charging the output to `held` until it is complete.
+///
+/// Fails with grpc-go's status if the message is corrupt or exceeds `len_max`. Decompression stops
+/// shortly past that limit.
+pub(super) async fn inflate(
+    message: Bytes,
+    len_max: usize,
+    held: &mut RequestShare,
+) -> Result<Bytes, Status> {
+    let mut decoder = GzDecoder::new(Vec::new());
+    let (mut slice_start, mut len) = (Instant::now(), 0);
+    for step in message.chunks(STEP_BYTES) {
+        if decoder.write_all(step).is_err() {
+            return Err(damaged(decoder.header().is_some()));
+        }
+        let before = std::mem::replace(&mut len, decoder.get_ref().len());
+        held.add(len - before)?;
+        if len > len_max {
+            return Err(too_large(len_max));
+        }
+        pause(&mut slice_start).await;
+    }
+    let has_header = decoder.header().is_some();
+    let message = decoder.finish().map_err(|_| damaged(has_header))?;
+    if message.len() > len_max {
+        return Err(too_large(len_max));
+    }
+    held.release();
+    Ok(message.into())
+}
+
+async fn pause(slice_start: &mut Instant) {
+    if slice_start.elapsed() > TURN {
+        runtime::pause().await;
+        *slice_start = Instant::now();
+    }
+}
+
+fn damaged(has_header: bool) -> Status {
+    Status::fixed(
+        Code::Internal,
+        match has_header {
+            true => "grpc: failed to read decompressed data: gzip: invalid checksum",
+            false => "grpc: failed to decompress the message: gzip: invalid header",
+        },
+    )
+}
+
+fn too_large(len_max: usize) -> Status {
+    let text = format!("grpc: received message after decompression larger than max {len_max}");
+    Status { code: Code::ResourceExhausted, message: text.into() }
+}

@@ -1,0 +1,182 @@
+//! One HTTP/2 request and its response.
+
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use cored_api::status::Status;
+use cored_http2::{End, Gone, Head, Reason};
+use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
+use http::{Method as Verb, Request, Response, Uri, Version};
+use http_body::{Body as HttpBody, Frame};
+
+use super::Wire;
+use crate::body::{Body, Chunk};
+use crate::clock::Sleep;
+use crate::deadline;
+
+/// A handle to one stream of a connection. Clones refer to the same stream.
+#[derive(Clone)]
+pub(crate) struct Exchange {
+    wire: Rc<Wire>,
+    id: u32,
+}
+
+pub(crate) struct RequestBody {
+    exchange: Exchange,
+    /// Data already taken from the stream.
+    first: Bytes,
+}
+
+impl Exchange {
+    pub(super) fn new(wire: &Rc<Wire>, id: u32) -> Exchange {
+        Exchange { wire: Rc::clone(wire), id }
+    }
+
+    /// Takes the whole request body, if it has arrived.
+    pub(crate) fn take_whole(&self) -> Option<Bytes> {
+        self.wire.with(|connection| connection.take_whole(self.id))
+    }
+
+    /// The request body, starting with `first`.
+    pub(crate) fn body(&self, first: Bytes) -> RequestBody {
+        RequestBody { exchange: self.clone(), first }
+    }
+
+    /// Waits for `work` until the call's deadline. Returns `None` if the client resets the stream
+    /// first. The caller pins `work`, because passing a future by value would copy it and store it
+    /// twice.
+    pub(crate) async fn wait<T>(
+        &self,
+        due: &mut Option<Sleep>,
+        mut work: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Option<Result<T, Status>> {
+        poll_fn(|cx| {
+            if let Poll::Ready(done) = work.as_mut().poll(cx) {
+                return Poll::Ready(Some(done));
+            }
+            if due.as_mut().is_some_and(|due| Pin::new(due).poll(cx).is_ready()) {
+                return Poll::Ready(Some(Err(deadline::EXCEEDED)));
+            }
+            self.wire.with(|connection| connection.poll_gone(self.id, cx)).map(|_| None)
+        })
+        .await
+    }
+
+    /// Sends a response that is already complete.
+    pub(crate) fn answer(&self, head: &Rc<Head>, chunk: Option<Chunk>, end: End) {
+        self.wire.write(|connection| connection.answer(self.id, head, chunk, end));
+    }
+
+    /// Sends a response with any kind of body, at the client's pace.
+    pub(crate) async fn send(&self, head: &Rc<Head>, mut body: Body) {
+        if let Body::Nothing = body {
+            return self.answer(head, None, End::Last);
+        }
+        self.answer(head, None, End::Open);
+        loop {
+            let frame = poll_fn(|cx| {
+                if let Err(Gone(_)) = ready!(self.wire.with(|it| it.poll_sent(self.id, cx))) {
+                    return Poll::Ready(Err(Gone(Reason::CANCEL)));
+                }
+                match Pin::new(&mut body).poll_frame(cx) {
+                    Poll::Ready(frame) => Poll::Ready(Ok(frame)),
+                    Poll::Pending => self.wire.with(|it| it.poll_gone(self.id, cx)).map(Err),
+                }
+            });
+            let (chunk, end) = match frame.await {
+                Err(Gone(_)) => return,
+                Ok(Some(Err(_))) => {
+                    return self.wire.with(|it| it.reset(self.id, Reason::INTERNAL_ERROR));
+                }
+                Ok(None) => (None, End::Last),
+                Ok(Some(Ok(frame))) => match frame.into_data() {
+                    Ok(chunk) if body.is_end_stream() => (Some(chunk), End::Last),
+                    Ok(chunk) => (Some(chunk), End::Open),
+                    Err(frame) => {
+                        let trailers = frame.into_trailers().unwrap_or_default();
+                        (None, End::Trailers(Rc::new(fields(Head::default(), &trailers))))
+                    }
+                },
+            };
+            let is_last = !matches!(end, End::Open);
+            self.wire.write(|connection| connection.send(self.id, chunk, end));
+            if is_last {
+                return;
+            }
+        }
+    }
+
+    /// Serves a non-gRPC request.
+    pub(crate) async fn respond(
+        self,
+        head: Rc<Head>,
+        answer: impl AsyncFnOnce(Request<RequestBody>) -> Response<Body>,
+    ) {
+        let Some(request) = request(&head, self.body(Bytes::new())) else {
+            return self.wire.with(|it| it.reset(self.id, Reason::PROTOCOL_ERROR));
+        };
+        let is_head = request.method() == Verb::HEAD;
+        let answer = async { Ok(answer(request).await) };
+        let Some(Ok(response)) = self.wait(&mut None, pin!(answer)).await else { return };
+        let (mut parts, body) = response.into_parts();
+        if let Some(len) = body.size_hint().exact().filter(|len| *len > 0) {
+            parts.headers.entry(CONTENT_LENGTH).or_insert(len.into());
+        }
+        let head = Head::default().with(":status", parts.status.as_str());
+        let body = if is_head { Body::Nothing } else { body };
+        self.send(&Rc::new(fields(head, &parts.headers)), body).await;
+    }
+}
+
+/// Appends `headers` to `head`.
+pub(crate) fn fields(mut head: Head, headers: &HeaderMap) -> Head {
+    headers.iter().for_each(|(name, value)| head.add(name.as_str().as_bytes(), value.as_bytes()));
+    head
+}
+
+/// Builds an `http::Request` for the endpoints and the JSON gateway. Returns `None` if it contains
+/// characters that HTTP forbids.
+fn request(head: &Head, body: RequestBody) -> Option<Request<RequestBody>> {
+    let mut request = Request::new(body);
+    *request.version_mut() = Version::HTTP_2;
+    *request.method_mut() = Verb::from_bytes(head.get(":method")?).ok()?;
+    *request.uri_mut() = Uri::try_from(head.get(":path")?).ok()?;
+    for (name, value) in head.iter() {
+        let name = match name {
+            b":authority" => HeaderName::from_static("host"),
+            [b':', ..] => continue,
+            // `:authority` already provides the host.
+            b"host" if head.get(":authority").is_some() => continue,
+            name => HeaderName::from_bytes(name).ok()?,
+        };
+        request.headers_mut().append(name, HeaderValue::from_bytes(value).ok()?);
+    }
+    Some(request)
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        self.exchange.wire.with(|connection| connection.ignore(self.exchange.id));
+    }
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = Gone;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Gone>>> {
+        if !self.first.is_empty() {
+            let first = std::mem::take(&mut self.first);
+            return Poll::Ready(Some(Ok(Frame::data(first))));
+        }
+        let Exchange { wire, id } = &self.exchange;
+        let data = ready!(wire.with(|connection| connection.poll_data(*id, cx)));
+        Poll::Ready(data.transpose().map(|data| data.map(Frame::data)))
+    }
+}

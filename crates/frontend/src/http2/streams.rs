@@ -1,0 +1,69 @@
+//! Limits the member's total number of open streams, since even an idle stream needs memory. A
+//! connection may open more only while it leaves at least as many for all others.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+/// Every connection may have this many: enough for a watch, a lease and two requests.
+const STREAMS_MIN: usize = 4;
+
+/// A core publishes its count only after it has changed by this much, so that short calls do not
+/// write to shared memory.
+const PUBLISH_STEP: usize = 256;
+
+/// One core's view of the open streams.
+pub(crate) struct Streams {
+    max: usize,
+    /// The sum of `published` over all cores.
+    total: Arc<AtomicUsize>,
+    open: Cell<usize>,
+    published: Cell<usize>,
+}
+
+impl Streams {
+    pub(crate) fn new(max: usize, total: Arc<AtomicUsize>) -> Streams {
+        Streams { max, total, open: Cell::new(0), published: Cell::new(0) }
+    }
+
+    /// Records that a connection went from `before` to `now` open streams. Returns its new limit.
+    pub(super) fn change(&self, before: usize, now: usize) -> usize {
+        let open = self.open.get() + now - before;
+        self.open.set(open);
+        if open.abs_diff(self.published.get()) >= PUBLISH_STEP {
+            // Wraps around for a decrease.
+            self.total.fetch_add(open.wrapping_sub(self.published.replace(open)), Relaxed);
+        }
+        let elsewhere = self.total.load(Relaxed) - self.published.get();
+        let free = self.max.saturating_sub(open + elsewhere);
+        (now + free.saturating_sub(now) / 2).max(STREAMS_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_connection_takes_more_streams_than_it_leaves() {
+        let streams = Streams::new(1000, Arc::default());
+        assert_eq!(streams.change(0, 0), 500);
+        assert_eq!(streams.change(0, 500), 500, "the first one has its share");
+        assert_eq!(streams.change(0, 0), 250);
+        assert_eq!(streams.change(0, 250), 250);
+        assert_eq!(streams.change(0, 250), 250);
+        assert_eq!(streams.change(0, 0), STREAMS_MIN, "none are left");
+        assert_eq!(streams.change(500, 0), 250, "the first one is closed");
+        assert_eq!(streams.change(250, 250), 375);
+    }
+
+    #[test]
+    fn the_cores_share_one_limit() {
+        let total = Arc::default();
+        let [first, second] = [0, 1].map(|_| Streams::new(100_000, Arc::clone(&total)));
+        assert_eq!(first.change(0, 50_000), 50_000);
+        assert_eq!(second.change(0, 0), 25_000);
+        first.change(50_000, 0);
+        assert_eq!(second.change(0, 0), 50_000);
+    }
+}

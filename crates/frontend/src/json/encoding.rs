@@ -1,0 +1,27 @@
+//! How bytes fields such as keys and values appear in JSON: as base64 like in etcd, or as text with
+//! `?encoding=utf8`.
+
+use cored_api::pages;
+use cored_api::status::Status;
+
+use super::invalid;
+
+/// Applies to both the request and its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Base64,
+    Utf8,
+}
+
+impl Encoding {
+    /// Parses the `encoding` query parameter.
+    pub(super) fn of(query: Option<&str>) -> Result<Encoding, Status> {
+        match pages::values(query.unwrap_or_default(), "encoding").next().as_deref() {
+            None | Some("base64") => Ok(Encoding::Base64),
+            Some("utf8" | "utf-8") => Ok(Encoding::Utf8),
+            Some(other) => {
+                Err(invalid(format!("unknown encoding {other:?}: use \"utf8\" or \"base64\"")))
+            }
+        }
+    }
+}

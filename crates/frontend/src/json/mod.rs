@@ -1,0 +1,439 @@
+//! The JSON gateway. `POST /v3/…` calls a method with a JSON request and returns a JSON response,
+//! or one line of JSON per stream message. It behaves like etcd's gateway (grpc-gateway v2 with
+//! etcd's settings). Routes and message fields are table-driven.
+
+mod encoding;
+mod long;
+mod read;
+mod routes;
+mod scan;
+mod token;
+mod write;
+
+#[cfg(test)]
+mod tests;
+
+use std::future::{pending, poll_fn};
+use std::rc::Rc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use cored_api::memory;
+use cored_api::status::{Code, Status};
+use cored_api::stream::{self, Responses};
+use cored_api::{Caller, Response as Message};
+use cored_proto::shape::{self, Shape};
+use cored_proto::{Kind, METHODS};
+use futures_lite::future::or;
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, WWW_AUTHENTICATE};
+use http::request::Parts;
+use http::{Method as Verb, Response, StatusCode};
+use http_body::Body as HttpBody;
+
+use super::body::Body;
+use super::budget::RequestShare;
+use super::clock::Sleep;
+use super::long::Long;
+use super::relay::{First, Relay, Writing};
+use super::{Call, Calls, Front, Origin, deadline, grpc};
+use encoding::Encoding;
+use scan::{Found, Scanner};
+
+pub(super) use long::LongJson;
+pub(super) use routes::table;
+
+/// A request's JSON may be this many times the maximum message size. base64 adds a third; escapes
+/// and whitespace rarely double it.
+const JSON_PER_MESSAGE: usize = 2;
+
+/// Serves a request for `/v3/<path>`.
+pub(super) async fn answer<C, B>(
+    front: &Rc<Front<C>>,
+    origin: &Origin,
+    path: &str,
+    parts: Parts,
+    body: B,
+) -> Response<Body>
+where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin + 'static,
+{
+    let Some(&index) = front.routes.get(path) else {
+        return failed(&NOT_FOUND);
+    };
+    if parts.method != Verb::POST {
+        return failed(&Status::fixed(Code::Unimplemented, "Method Not Allowed"));
+    }
+    if let Some(refusal) = refusal(front, origin, &parts) {
+        return failed(&refusal);
+    }
+    let method = &METHODS[index];
+    let encoding = match Encoding::of(parts.uri.query()) {
+        Ok(encoding) => encoding,
+        Err(status) => return failed(&status),
+    };
+    let due = match deadline::of_json(&parts.headers) {
+        Ok(timeout) => timeout.map(|timeout| front.clock.sleep(timeout)),
+        Err(status) => return failed(&status),
+    };
+    let call = Call::begin(&front.config, index);
+    let shape = |name| shape::find(name).expect("messages of the API have shapes");
+    let forms = JsonSchema { input: shape(method.input), output: shape(method.output), encoding };
+    let values = Values::new(body, front, origin);
+    let caller = grpc::caller(&parts.headers, origin);
+    match method.kind {
+        Kind::Unary => unary(front, call, caller, values, forms, due).await,
+        _ => streaming(front, call, caller, values, forms, due).await,
+    }
+}
+
+/// The status for an unknown path.
+pub(super) const NOT_FOUND: Status = Status::fixed(Code::NotFound, "Not Found");
+
+/// Rejects a cross-site request if the browser presented the user's certificate. Without a
+/// certificate, a website can do no more than its author could.
+fn refusal<C>(front: &Front<C>, origin: &Origin, request: &Parts) -> Option<Status> {
+    let text = "cross-site requests must not use the browser's certificate";
+    let is_refused = origin.has_certificate && front.config.access.is_foreign(request);
+    is_refused.then_some(Status::fixed(Code::PermissionDenied, text))
+}
+
+/// How a call's messages map to JSON.
+#[derive(Clone, Copy)]
+struct JsonSchema {
+    input: &'static Shape,
+    output: &'static Shape,
+    encoding: Encoding,
+}
+
+async fn unary<C, B>(
+    front: &Rc<Front<C>>,
+    mut call: Call,
+    mut caller: Caller,
+    mut values: Values<B>,
+    forms: JsonSchema,
+    due: Option<Sleep>,
+) -> Response<Body>
+where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin + 'static,
+{
+    let result = async {
+        let message = match values.next().await? {
+            Some(value) => encoded(&value, forms, values.message_bytes_max)?,
+            // An empty body is an empty message.
+            None => Bytes::new(),
+        };
+        call.message_received();
+        caller.arrived = Some(front.received.get());
+        let method = &METHODS[call.method];
+        let (answer, held) = match Rc::clone(&front.calls).unary(method, caller, message).await? {
+            Message::Whole(answer, held) => (answer, held),
+            Message::Long(long) => return Ok(Err(long)),
+        };
+        let mut json = BytesMut::with_capacity(2 * answer.len() + 256);
+        write::message(&answer, forms.output, forms.encoding, &mut json).map_err(unwritable)?;
+        Ok::<_, Status>(Ok((json.freeze(), held)))
+    };
+    let timeout = async {
+        match due {
+            Some(due) => due.await,
+            None => pending().await,
+        }
+        Err(deadline::EXCEEDED)
+    };
+    // Poll the timeout first: as in etcd, a call whose deadline has already passed never starts.
+    match or(timeout, result).await {
+        Ok(Ok((json, held))) => {
+            call.ends(Code::Ok);
+            call.message_sent();
+            let held = held.sends(json.len());
+            succeeded(Body::Whole(json, held))
+        }
+        Ok(Err(long)) => {
+            let json = LongJson::new(forms.output, forms.encoding);
+            succeeded(Body::Long(Box::new(Long::json(long, json, call))))
+        }
+        Err(status) => {
+            call.ends(status.code);
+            failed(&status)
+        }
+    }
+}
+
+async fn streaming<C, B>(
+    front: &Rc<Front<C>>,
+    call: Call,
+    caller: Caller,
+    values: Values<B>,
+    forms: JsonSchema,
+    due: Option<Sleep>,
+) -> Response<Body>
+where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin + 'static,
+{
+    let method = &METHODS[call.method];
+    let (responses, answers) = stream::pair();
+    let (sender, requests) = stream::pair();
+    let handler = Rc::clone(&front.calls).stream(method, caller, requests, responses);
+    let pump = pump(values, forms, method.kind, sender);
+    let lines = Box::new(Lines(forms));
+    let (handler, pump) = (Box::pin(handler), Box::pin(pump));
+    let mut relay = Relay::new(call, handler, pump, answers, lines, &front.stop, due);
+    // Delay the status line until the first message, so that a stream that fails before then gets
+    // an HTTP error status.
+    match poll_fn(|cx| relay.poll_first(cx)).await {
+        First::Message => succeeded(Body::Stream(Box::new(relay))),
+        First::Nothing => Response::new(Body::Nothing),
+        First::Failed(status) => {
+            let mut line = BytesMut::new();
+            error_line(&status, &mut line);
+            let mut response = json(Body::Whole(line.freeze(), memory::Held::default()));
+            *response.status_mut() = http_status(status.code);
+            response
+        }
+    }
+}
+
+/// Forwards the client's messages to the handler. Invalid JSON fails the stream. A server-streaming
+/// handler gets only the first message.
+async fn pump<B>(mut values: Values<B>, forms: JsonSchema, kind: Kind, sender: Responses)
+where
+    B: HttpBody<Data = Bytes> + Unpin,
+{
+    loop {
+        let message = match values.next().await {
+            Ok(None) => return sender.end(Ok(())),
+            Ok(Some(value)) => encoded(&value, forms, values.message_bytes_max),
+            Err(status) => Err(status),
+        };
+        match message {
+            Ok(message) => sender.push(message),
+            Err(status) => {
+                let message = format!("Failed to decode request: {}", status.message).into();
+                return sender.end(Err(Status { code: status.code, message }));
+            }
+        }
+        if kind == Kind::ServerStream {
+            sender.end(Ok(()));
+            return values.skip_rest().await;
+        }
+        if !sender.ready().await {
+            return;
+        }
+    }
+}
+
+fn encoded(value: &[u8], forms: JsonSchema, bytes_max: usize) -> Result<Bytes, Status> {
+    let message = read::message(value, forms.input, forms.encoding).map_err(invalid)?;
+    let len = message.len();
+    if len > bytes_max {
+        return Err(too_large(len, bytes_max));
+    }
+    Ok(message.into())
+}
+
+fn invalid(text: String) -> Status {
+    Status { code: Code::InvalidArgument, message: text.into() }
+}
+
+pub(super) fn too_large(len: usize, bytes_max: usize) -> Status {
+    let text = format!("grpc: received message larger than max ({len} vs. {bytes_max})");
+    Status { code: Code::ResourceExhausted, message: text.into() }
+}
+
+/// The status of a call whose response cannot be decoded.
+pub(super) const MALFORMED: Status =
+    Status::fixed(Code::Internal, "failed to marshal the response");
+
+/// The call itself succeeded.
+const NOT_UTF8: Status = Status::fixed(
+    Code::FailedPrecondition,
+    "the request was executed, but its response has bytes that are not UTF-8: use encoding=base64",
+);
+
+fn unwritable(failure: write::Failure) -> Status {
+    match failure {
+        write::Failure::Malformed => MALFORMED,
+        write::Failure::NotUtf8 => NOT_UTF8,
+    }
+}
+
+/// Splits a request body into its JSON values.
+struct Values<B> {
+    body: B,
+    /// Received bytes not yet returned. The scanner has seen the first `scanned` of them.
+    have: BytesMut,
+    scanned: usize,
+    scanner: Scanner,
+    held: RequestShare,
+    message_bytes_max: usize,
+}
+
+impl<B> Values<B>
+where
+    B: HttpBody<Data = Bytes> + Unpin,
+{
+    fn new<C>(body: B, front: &Front<C>, origin: &Origin) -> Values<B> {
+        Values {
+            body,
+            have: BytesMut::new(),
+            scanned: 0,
+            scanner: Scanner::default(),
+            held: front.partial.of(origin.memory.number()).share(),
+            message_bytes_max: front.config.limits.message_bytes_max,
+        }
+    }
+
+    /// Returns the next value without surrounding whitespace, or `None` at the end.
+    async fn next(&mut self) -> Result<Option<BytesMut>, Status> {
+        loop {
+            if let Some(value) = self.scan()? {
+                return Ok(Some(value));
+            }
+            let bytes_max = JSON_PER_MESSAGE * self.message_bytes_max;
+            if self.have.len() > bytes_max {
+                return Err(too_large(self.have.len(), self.message_bytes_max));
+            }
+            if let Some(piece) = self.piece().await? {
+                self.held.add(piece.len())?;
+                self.have.extend_from_slice(&piece);
+                continue;
+            }
+            if self.scanner.is_number() {
+                self.scanner = Scanner::default();
+                return Ok(Some(self.cut(self.scanned)));
+            }
+            if self.scanner.is_between() {
+                return Ok(None);
+            }
+            return Err(invalid("unexpected EOF".into()));
+        }
+    }
+
+    fn scan(&mut self) -> Result<Option<BytesMut>, Status> {
+        while let Some(&byte) = self.have.get(self.scanned) {
+            match self.scanner.take(byte).map_err(invalid)? {
+                Found::More => self.scanned += 1,
+                Found::End => return Ok(Some(self.cut(self.scanned + 1))),
+                Found::EndBefore => return Ok(Some(self.cut(self.scanned))),
+            }
+        }
+        if self.scanner.is_between() {
+            // Drop whitespace between values.
+            self.cut(self.scanned);
+        }
+        Ok(None)
+    }
+
+    fn cut(&mut self, at: usize) -> BytesMut {
+        let mut value = self.have.split_to(at);
+        self.scanned = 0;
+        if self.have.is_empty() {
+            self.held.release();
+        }
+        let space = value.iter().position(|byte| !byte.is_ascii_whitespace());
+        value.advance(space.unwrap_or(value.len()));
+        value
+    }
+
+    /// Discards the rest of the body. Otherwise hyper would close the connection after the
+    /// response.
+    async fn skip_rest(&mut self) {
+        self.have = BytesMut::new();
+        self.held.release();
+        while let Ok(Some(_)) = self.piece().await {}
+    }
+
+    async fn piece(&mut self) -> Result<Option<Bytes>, Status> {
+        let broken = Status::fixed(Code::InvalidArgument, "unexpected EOF");
+        self.held.next_piece(&mut self.body, broken).await
+    }
+}
+
+/// Writes each message of a stream as one line of JSON.
+struct Lines(JsonSchema);
+
+impl Writing for Lines {
+    fn message(&self, message: Bytes, out: &mut BytesMut) {
+        let start = out.len();
+        out.extend_from_slice(b"{\"result\":");
+        if let Err(failure) = write::message(&message, self.0.output, self.0.encoding, out) {
+            out.truncate(start);
+            return error_line(&unwritable(failure), out);
+        }
+        out.extend_from_slice(b"}\n");
+    }
+
+    fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap> {
+        if let Some(status) = status {
+            error_line(status, out);
+        }
+        None
+    }
+
+    fn framed(&self) -> bool {
+        false
+    }
+}
+
+fn error_line(status: &Status, out: &mut BytesMut) {
+    out.extend_from_slice(b"{\"error\":");
+    error_object(status, out);
+    out.extend_from_slice(b"}\n");
+}
+
+fn error_object(status: &Status, out: &mut BytesMut) {
+    write::display(format_args!("{{\"code\":{},\"message\":", status.code as u8), out);
+    write::string(status.text(), out);
+    out.extend_from_slice(b"}");
+}
+
+fn json(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    let value = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, value);
+    response
+}
+
+fn succeeded(body: Body) -> Response<Body> {
+    let mut response = json(body);
+    response.headers_mut().insert(
+        HeaderName::from_static("grpc-metadata-content-type"),
+        HeaderValue::from_static("application/grpc"),
+    );
+    response
+}
+
+/// The error response for a call that failed before producing a message.
+pub(super) fn failed(status: &Status) -> Response<Body> {
+    let mut out = BytesMut::with_capacity(status.text().len() + 64);
+    error_object(status, &mut out);
+    let mut response = json(Body::Whole(out.freeze(), memory::Held::default()));
+    *response.status_mut() = http_status(status.code);
+    if status.code == Code::Unauthenticated
+        && let Ok(value) = HeaderValue::from_str(&status.message)
+    {
+        response.headers_mut().insert(WWW_AUTHENTICATE, value);
+    }
+    response
+}
+
+/// Maps a gRPC code to an HTTP status, as grpc-gateway does.
+fn http_status(code: Code) -> StatusCode {
+    let status = match code {
+        Code::Ok => 200,
+        Code::Canceled => 499,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+        Code::DeadlineExceeded => 504,
+        Code::NotFound => 404,
+        Code::AlreadyExists | Code::Aborted => 409,
+        Code::PermissionDenied => 403,
+        Code::Unauthenticated => 401,
+        Code::ResourceExhausted => 429,
+        Code::Unimplemented => 501,
+        Code::Unavailable => 503,
+        Code::Unknown | Code::Internal | Code::DataLoss => 500,
+    };
+    StatusCode::from_u16(status).expect("a valid status")
+}

@@ -1,0 +1,376 @@
+//! The network side of the client API. Accepts connections, serves HTTP/2 and HTTP/1.1 on one port,
+//! handles gRPC framing and JSON translation, and serves the HTTP endpoints. It passes encoded
+//! protobuf messages to an implementation of [`Calls`] and, except for `raw`, knows nothing about
+//! services, keys or revisions.
+//!
+//! **Invariants.** Everything that a client controls (sizes, counts, rates, silence) has a bound, and
+//! a connection that exceeds one harms only itself.
+//!
+//! **It must not know** about the engine or the data directory.
+//!
+//! ```text
+//! listener    a listening socket
+//! listen      accepts connections and assigns them to cores
+//! open        limits the number of connections
+//! connection  protocol detection, HTTP/1.1     http2      HTTP/2
+//! socket      a buffered socket                clock      timers
+//! route       picks gRPC, gateway or endpoint  access     allowed hosts and origins
+//! grpc        frames, metadata and status      deadline   call timeouts
+//! gzip        compression                      site       detects cross-site requests
+//! raw         single keys over plain HTTP      websocket  JSON streams for browsers
+//! json        the JSON gateway                 endpoints  /health /version /metrics …
+//! body        response bodies                  relay      the body of a streaming call
+//! chunked     the body of a large response     budget     bounds partially received requests
+//! stop        closes connections on shutdown
+//! ```
+
+mod access;
+mod body;
+pub mod budget;
+mod clock;
+mod connection;
+mod deadline;
+pub mod grpc;
+mod gzip;
+mod http2;
+mod json;
+mod listen;
+mod listener;
+mod long;
+mod open;
+mod pages;
+mod raw;
+mod relay;
+mod route;
+mod site;
+mod socket;
+mod stop;
+mod websocket;
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::future::{Future, poll_fn};
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use cored_api::memory::{Account, Memory};
+pub use cored_api::pages::Page;
+use cored_api::status::{Code, Status};
+use cored_api::stream::{Requests, Responses};
+use cored_api::{Api, Caller, Response};
+use cored_net::runtime;
+use cored_proto::{METHODS, Method};
+
+pub use access::Access;
+pub use listen::{Acceptor, Connection, Incoming};
+pub use listener::{Listener, Offer, Security};
+
+/// Limits on connections, requests and responses.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// Open connections per process. Beyond this, an idle one from the busiest address is closed.
+    pub connections_max: usize,
+    /// Open streams per connection (`--max-concurrent-streams`), or `u32::MAX` for no limit. It is
+    /// advertised to clients, which wait rather than exceed it.
+    pub streams_max: u32,
+    /// Open streams across all connections. A connection gets no more than it leaves for others;
+    /// further calls fail.
+    pub all_streams_max: usize,
+    /// Largest client message: `--max-request-bytes` plus 512 KiB, as in etcd.
+    pub message_bytes_max: usize,
+    /// Bytes of partially received requests per core. Requests waiting for memory have a separate
+    /// budget of the same size.
+    pub partial_bytes_max: usize,
+    /// At that limit, a request that has stalled for this long may be evicted.
+    pub partial_pause_max: Duration,
+    /// Bytes of responses being built or sent, per core.
+    pub answer_bytes_max: usize,
+    /// While others wait for memory, a client has this long to receive each quarter of a response,
+    /// or a sixth of it if the others hold less memory. Otherwise, and always for a backup, it has
+    /// ten times as long. A slower client is disconnected.
+    pub answer_timeout: Duration,
+    /// `--grpc-keepalive-interval`: idle time before an HTTP/2 ping is sent. Zero disables pings.
+    pub keepalive_interval: Duration,
+    /// `--grpc-keepalive-timeout`: how long the client has to acknowledge a ping.
+    pub keepalive_timeout: Duration,
+    /// `--grpc-keepalive-min-time`: minimum interval between client pings. Without an open call, it
+    /// is two hours.
+    pub ping_interval_min: Duration,
+    /// Concurrent TLS handshakes. Beyond this, one from the busiest address is aborted.
+    pub handshakes_max: usize,
+    pub handshake_timeout: Duration,
+    /// Timeout for a connection's first bytes and for HTTP/1.1 request headers. Also the idle
+    /// timeout between HTTP/1.1 requests.
+    pub head_timeout: Duration,
+    /// How long in-flight calls may continue on shutdown.
+    pub grace: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits {
+            connections_max: 20_000,
+            streams_max: u32::MAX,
+            all_streams_max: 100_000,
+            message_bytes_max: (1_536 << 10) + (512 << 10),
+            partial_bytes_max: 256 << 20,
+            partial_pause_max: Duration::from_secs(5),
+            answer_bytes_max: 64 << 20,
+            answer_timeout: Duration::from_secs(30),
+            keepalive_interval: Duration::from_secs(2 * 3600),
+            keepalive_timeout: Duration::from_secs(20),
+            ping_interval_min: Duration::from_secs(5),
+            handshakes_max: 4096,
+            // As in etcd.
+            handshake_timeout: Duration::from_secs(10),
+            head_timeout: Duration::from_secs(300),
+            grace: Duration::from_secs(5),
+        }
+    }
+}
+
+/// A metrics event. `method` is an index into [`cored_proto::METHODS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the variants say it")]
+pub enum FrontEvent {
+    Started {
+        method: usize,
+    },
+    Handled {
+        method: usize,
+        code: Code,
+    },
+    /// A call's duration. Only reported with [`Config::times`].
+    Took {
+        method: usize,
+        took: Duration,
+    },
+    MessageReceived {
+        method: usize,
+    },
+    MessageSent {
+        method: usize,
+    },
+    BytesReceived {
+        count: usize,
+    },
+    BytesSent {
+        count: usize,
+    },
+}
+
+/// The frontend's settings and callbacks.
+pub struct Config {
+    pub limits: Limits,
+    /// Which websites may use the gateway and the HTTP endpoints.
+    pub access: Access,
+    /// Renders `/metrics`.
+    pub metrics: Box<dyn Fn() -> String>,
+    /// Renders `/debug/vars`.
+    pub vars: Box<dyn Fn() -> String>,
+    pub on_event: Rc<dyn Fn(FrontEvent)>,
+    /// Whether to measure call durations.
+    pub times: bool,
+    /// Briefly blocks the core until the socket is readable, and returns whether it is. Called
+    /// after sending a response if the core has only one connection. May return `false`
+    /// immediately.
+    pub linger: Box<dyn Fn(RawFd) -> bool>,
+}
+
+/// The service behind the frontend: a core's [`Api`], or a stub in tests.
+pub trait Calls: 'static {
+    /// Serves a unary call. The request and the response are encoded protobuf messages.
+    fn unary(
+        self: Rc<Self>,
+        method: &'static Method,
+        caller: Caller,
+        request: Bytes,
+    ) -> impl Future<Output = Result<Response, Status>> + 'static;
+
+    /// Serves a streaming call to completion.
+    fn stream(
+        self: Rc<Self>,
+        method: &'static Method,
+        caller: Caller,
+        requests: Requests,
+        responses: Responses,
+    ) -> impl Future<Output = ()> + 'static;
+
+    /// Serves the HTTP endpoint at `path`. Returns `None` if there is none.
+    fn page(
+        self: Rc<Self>,
+        path: String,
+        query: String,
+        caller: Caller,
+    ) -> impl Future<Output = Option<Page>> + 'static;
+}
+
+impl Calls for Api {
+    fn unary(
+        self: Rc<Self>,
+        method: &'static Method,
+        caller: Caller,
+        request: Bytes,
+    ) -> impl Future<Output = Result<Response, Status>> + 'static {
+        Api::unary(self, method, caller, request)
+    }
+
+    fn stream(
+        self: Rc<Self>,
+        method: &'static Method,
+        caller: Caller,
+        requests: Requests,
+        responses: Responses,
+    ) -> impl Future<Output = ()> + 'static {
+        Api::stream(self, method, caller, requests, responses)
+    }
+
+    fn page(
+        self: Rc<Self>,
+        path: String,
+        query: String,
+        caller: Caller,
+    ) -> impl Future<Output = Option<Page>> + 'static {
+        Api::page(self, path, query, caller)
+    }
+}
+
+/// State shared by all connections of a core.
+struct Front<C> {
+    config: Config,
+    calls: Rc<C>,
+    /// Maps a gRPC path to its index in [`METHODS`].
+    methods: HashMap<String, usize>,
+    clock: clock::Clock,
+    buffers: Rc<socket::Buffers>,
+    stop: stop::Stop,
+    /// Maps a JSON path below `/v3/` to its index in [`METHODS`].
+    routes: HashMap<&'static str, usize>,
+    partial: budget::Budget,
+    answers: Memory,
+    streams: http2::Streams,
+    incoming: Incoming,
+    heads: grpc::Heads,
+    inbox: RefCell<cored_http2::Inbox>,
+    /// When a socket was last read. Serves as the arrival time of the requests in that read.
+    received: Cell<Instant>,
+}
+
+/// Per-connection properties that apply to all its requests.
+struct Origin {
+    /// The protocols that its listener serves.
+    offer: Offer,
+    /// Whether it uses TLS.
+    is_secure: bool,
+    /// The client certificate's common name.
+    common_name: Option<Arc<str>>,
+    /// `None` for a Unix socket.
+    client: Option<SocketAddr>,
+    /// Whether the client presented a certificate. A browser does so on behalf of any website.
+    has_certificate: bool,
+    /// The request that upgrades the connection to a WebSocket.
+    upgrade: websocket::Slot,
+    /// The connection's share of response memory.
+    memory: Account,
+}
+
+impl<C> Front<C> {
+    fn report(&self, event: FrontEvent) {
+        (self.config.on_event)(event);
+    }
+}
+
+/// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all
+/// clients, waits up to [`Limits::grace`] for in-flight calls, and closes the remaining
+/// connections.
+pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
+    let grace = config.limits.grace;
+    let Limits { partial_bytes_max, partial_pause_max, .. } = config.limits;
+    let partial = budget::Budget::new(partial_bytes_max, partial_pause_max);
+    let answers = Memory::new(
+        config.limits.answer_bytes_max,
+        partial_bytes_max,
+        config.limits.answer_timeout,
+    );
+    let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
+    let methods = METHODS.iter().enumerate();
+    let front = Rc::new(Front {
+        config,
+        calls,
+        methods: methods.map(|(at, m)| (format!("/{}/{}", m.service, m.name), at)).collect(),
+        clock: clock::Clock::new(),
+        buffers: Rc::default(),
+        stop: stop::Stop::default(),
+        routes: json::table(),
+        partial,
+        answers,
+        streams,
+        incoming,
+        heads: grpc::Heads::default(),
+        inbox: RefCell::default(),
+        received: Cell::new(Instant::now()),
+    });
+    let clock = front.clock.clone();
+    runtime::spawn(async move { clock.run().await });
+    while let Some(connection) = front.incoming.next().await {
+        runtime::spawn(connection::serve(Rc::clone(&front), connection));
+    }
+    front.stop.drain();
+    let mut grace_timer = front.clock.sleep(grace);
+    poll_fn(|cx| match front.stop.poll_empty(cx) {
+        std::task::Poll::Pending => std::pin::Pin::new(&mut grace_timer).poll(cx),
+        done => done,
+    })
+    .await;
+    front.stop.cut();
+    poll_fn(|cx| front.stop.poll_empty(cx)).await;
+}
+
+/// Tracks an in-flight call for the metrics, reporting its status on drop. If no status was set,
+/// the client must have cancelled it, so it reports `Canceled`.
+struct Call {
+    on_event: Rc<dyn Fn(FrontEvent)>,
+    method: usize,
+    code: Code,
+    /// `None` if durations are not measured.
+    began: Option<Instant>,
+}
+
+impl Call {
+    fn begin(config: &Config, method: usize) -> Call {
+        (config.on_event)(FrontEvent::Started { method });
+        let began = config.times.then(Instant::now);
+        Call { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }
+    }
+
+    /// Sets the final status code. This must be a method: a closure or `async move` block that
+    /// assigned the field would capture only a copy of it, and the call would be dropped too early.
+    fn ends(&mut self, code: Code) {
+        self.code = code;
+    }
+
+    fn message_received(&self) {
+        (self.on_event)(FrontEvent::MessageReceived { method: self.method });
+    }
+
+    fn message_sent(&self) {
+        (self.on_event)(FrontEvent::MessageSent { method: self.method });
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let method = self.method;
+        (self.on_event)(FrontEvent::Handled { method, code: self.code });
+        if let Some(began) = self.began {
+            (self.on_event)(FrontEvent::Took { method, took: began.elapsed() });
+        }
+    }
+}

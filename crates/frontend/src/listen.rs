@@ -1,0 +1,264 @@
+//! Accepts connections and assigns each to the core with the fewest, preferring the lowest core on
+//! a tie.
+//!
+//! Each listening socket has a thread that calls `accept`. The alternative, SO_REUSEPORT, picks a
+//! core by hash, which with few connections often gives one core several and another none. Here the
+//! distribution is always even, and clients that connect one at a time all get core 0, which has
+//! lane 0 and warm caches. TLS handshakes run on separate threads before a core gets the
+//! connection.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex};
+use std::task::Poll;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use atomic_waker::AtomicWaker;
+use cored_net::fair_queue::{Source, Visits};
+use cored_net::tls::{self, Handshakes, Priority, Session};
+
+use super::Limits;
+use super::listener::{Listener, Offer, Security};
+use super::open::{Admission, Open};
+
+/// When the process runs out of descriptors or memory, `accept` is retried after this delay, or as
+/// soon as a connection closes.
+const EXHAUSTED_WAIT: Duration = Duration::from_millis(250);
+
+/// Owns the accepting threads, and stops them on drop.
+#[derive(Debug)]
+pub struct Acceptor {
+    shared: Arc<Shared>,
+    threads: Vec<(Arc<Listener>, JoinHandle<()>)>,
+    /// `None` if no listener uses TLS.
+    handshakes: Option<Arc<Handshakes>>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    /// True until accepting may start.
+    waits: Mutex<bool>,
+    opened: Condvar,
+    stopping: AtomicBool,
+    cores: Vec<Arc<Handoff>>,
+    open: Arc<Open>,
+    /// Connection rates by address, used to prioritize TLS handshakes.
+    visits: Mutex<Visits>,
+}
+
+/// Passes connections from the accepting threads to one core. `connections_max` bounds the queue.
+#[derive(Debug, Default)]
+struct Handoff {
+    queue: Mutex<VecDeque<Connection>>,
+    /// This core's open connections, including queued ones.
+    open: Arc<AtomicUsize>,
+    waker: AtomicWaker,
+    ended: AtomicBool,
+}
+
+/// An accepted connection on its way to a core.
+#[derive(Debug)]
+pub struct Connection {
+    pub(super) stream: TcpStream,
+    /// `None` without TLS.
+    pub(super) session: Option<Box<Session>>,
+    pub(super) offer: Offer,
+    pub(super) admission: Admission,
+}
+
+impl Acceptor {
+    /// Starts accepting from `listeners`, and returns an [`Incoming`] per core. With `waits`,
+    /// connections stay in the listen backlog until [`Acceptor::begin`].
+    ///
+    /// If a listener uses TLS but `tls` is `None`, its thread panics on the first connection.
+    pub fn start(
+        listeners: Vec<Listener>,
+        tls: Option<tls::Server>,
+        cores: usize,
+        limits: &Limits,
+        waits: bool,
+    ) -> io::Result<(Acceptor, Vec<Incoming>)> {
+        let shared = Arc::new(Shared {
+            waits: Mutex::new(waits),
+            opened: Condvar::new(),
+            stopping: AtomicBool::new(false),
+            cores: (0..cores).map(|_| Arc::default()).collect(),
+            open: Open::new(limits.connections_max),
+            visits: Mutex::default(),
+        });
+        let streams = Arc::default();
+        let incoming = |core| Incoming {
+            core: Arc::clone(core),
+            open: Arc::clone(&shared.open),
+            streams: Arc::clone(&streams),
+        };
+        let incoming = shared.cores.iter().map(incoming).collect();
+        // Connections in a handshake are never evicted, so they must not take all the slots.
+        let max = limits.handshakes_max.min(limits.connections_max / 2);
+        let timeout = limits.handshake_timeout;
+        let start = |server| Handshakes::start(server, timeout, max);
+        let handshakes = tls.map(start).transpose()?.map(Arc::new);
+        let mut acceptor = Acceptor { shared, threads: Vec::new(), handshakes };
+        for listener in listeners {
+            let listener = Arc::new(listener);
+            let (socket, shared) = (Arc::clone(&listener), Arc::clone(&acceptor.shared));
+            let handshakes = acceptor.handshakes.clone();
+            let thread = std::thread::Builder::new()
+                .name("accept".into())
+                .spawn(move || shared.accept(&socket, handshakes.as_deref()))?;
+            acceptor.threads.push((listener, thread));
+        }
+        Ok((acceptor, incoming))
+    }
+
+    /// Number of open connections across all cores.
+    #[must_use]
+    pub fn open(&self) -> usize {
+        self.shared.open.count()
+    }
+
+    /// Starts accepting, if that was deferred.
+    pub fn begin(&self) {
+        *self.shared.waits.lock().expect("never poisoned") = false;
+        self.shared.opened.notify_all();
+    }
+
+    /// Stops accepting. Each [`Incoming`] finishes once its queue is drained.
+    pub fn stop(&mut self) {
+        self.shared.stopping.store(true, Ordering::SeqCst);
+        self.begin();
+        for (listener, thread) in self.threads.drain(..) {
+            listener.stop();
+            thread.join().expect("an accepting thread has panicked");
+        }
+        self.handshakes = None;
+        for core in &self.shared.cores {
+            core.ended.store(true, Ordering::SeqCst);
+            core.waker.wake();
+        }
+    }
+}
+
+impl Drop for Acceptor {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Shared {
+    fn accept(&self, listener: &Listener, handshakes: Option<&Handshakes>) {
+        let waits = self.waits.lock().expect("never poisoned");
+        drop(self.opened.wait_while(waits, |waits| *waits).expect("never poisoned"));
+        while !self.stopping.load(Ordering::SeqCst) {
+            match listener.accept() {
+                Ok(stream) => self.admit(stream, listener, handshakes),
+                Err(error) if self.stopping.load(Ordering::SeqCst) => {
+                    tracing::debug!(%error, "the listener is closed");
+                }
+                Err(error) => self.survive(&error),
+            }
+        }
+    }
+
+    /// Assigns a connection to the least loaded core.
+    fn admit(&self, stream: TcpStream, listener: &Listener, handshakes: Option<&Handshakes>) {
+        let fewest = self.cores.iter().min_by_key(|core| core.open.load(Ordering::Relaxed));
+        let core = Arc::clone(fewest.expect("there is a core"));
+        let source = Source::from(stream.peer_addr().ok());
+        let Some(admission) = self.open.admit(source, &core.open) else { return };
+        let offer = listener.offer;
+        let hand_on = move |stream, session| {
+            let connection = Connection { stream, session, offer, admission };
+            core.queue.lock().expect("never poisoned").push_back(connection);
+            core.waker.wake();
+        };
+        if listener.security == Security::Plain {
+            return hand_on(stream, None);
+        }
+        let or_plain = listener.security == Security::Either;
+        let done = move |stream, outcome| match outcome {
+            Ok(session) => hand_on(stream, session),
+            Err(error) => reject(&stream, &error),
+        };
+        let mut visits = self.visits.lock().expect("never poisoned");
+        let is_too_frequent = visits.is_too_frequent(source, Instant::now());
+        drop(visits);
+        let priority = if is_too_frequent { Priority::Low } else { Priority::Normal };
+        handshakes.expect("there is TLS").accept(stream, priority, or_plain, Box::new(done));
+    }
+
+    fn survive(&self, error: &io::Error) {
+        let exhausted = [libc::EMFILE, libc::ENFILE, libc::ENOBUFS, libc::ENOMEM];
+        if error.raw_os_error().is_some_and(|code| exhausted.contains(&code)) {
+            tracing::warn!(%error, "cannot accept a connection");
+            if error.raw_os_error() == Some(libc::EMFILE) {
+                self.open.yield_descriptors();
+            }
+            // `accept` would fail again immediately, because the connection is still in the
+            // backlog.
+            self.open.wait_for_close(EXHAUSTED_WAIT);
+        }
+        // Any other error concerns a single connection, which is already closed.
+    }
+}
+
+/// The client's address. Undoes the `::ffff:10.0.0.1` mapping that a dual-stack socket applies to
+/// IPv4 clients.
+pub(super) fn remote_address(stream: &TcpStream) -> Option<SocketAddr> {
+    let address = stream.peer_addr().ok()?;
+    Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
+}
+
+/// Logs a failed TLS handshake, with etcd's message.
+fn reject(stream: &TcpStream, error: &io::Error) {
+    let remote_addr = remote_address(stream).map_or_else(String::new, |addr| addr.to_string());
+    match error.kind() {
+        // Usually a health check that only connects.
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+            tracing::debug!(remote_addr, %error, "rejected connection on client endpoint");
+        }
+        _ => tracing::warn!(remote_addr, %error, "rejected connection on client endpoint"),
+    }
+}
+
+/// One core's queue of new connections.
+#[derive(Debug)]
+pub struct Incoming {
+    core: Arc<Handoff>,
+    open: Arc<Open>,
+    /// Open streams across all cores.
+    pub(super) streams: Arc<AtomicUsize>,
+}
+
+impl Incoming {
+    /// Whether this core has exactly one connection.
+    pub(super) fn is_single(&self) -> bool {
+        self.core.open.load(Ordering::Relaxed) == 1
+    }
+
+    /// Returns a callback that closes idle connections, for when the WAL has no descriptor for its
+    /// next segment.
+    #[must_use]
+    pub fn yield_descriptors(&self) -> Box<dyn Fn()> {
+        let open = Arc::clone(&self.open);
+        Box::new(move || open.yield_descriptors())
+    }
+
+    /// Returns the next connection, or `None` once the acceptor has stopped.
+    pub async fn next(&self) -> Option<Connection> {
+        poll_fn(|cx| {
+            self.core.waker.register(cx.waker());
+            let ended = self.core.ended.load(Ordering::SeqCst);
+            match self.core.queue.lock().expect("never poisoned").pop_front() {
+                Some(connection) => Poll::Ready(Some(connection)),
+                None if ended => Poll::Ready(None),
+                None => Poll::Pending,
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,320 @@
+//! `/v3/kv/raw/KEY`: access to a single key over plain HTTP, with the value as the body. etcd has
+//! no equivalent.
+//!
+//! ```text
+//! GET, HEAD  200 and the value, or 404     ?revision=N         an older value
+//!                                          If-None-Match: "N"  304 if the key was not changed since
+//! PUT        204                           ?lease=ID           attaches the key to a lease
+//! DELETE     204, or 404
+//!                                          If-Match: "N"       412 if the key was changed since
+//!                                          If-None-Match: *    412 if the key exists
+//! ```
+//!
+//! The ETag is the key's mod revision. Anyone who can write a key controls what a browser receives
+//! here, so responses carry headers that stop browsers from executing or embedding it. Unlike the
+//! JSON gateway, this route allows no cross-site reads or writes.
+//!
+//! This is the only frontend module that knows the API's messages.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+
+use bytes::{Bytes, BytesMut};
+use cored_api::status::{Code, Status};
+use cored_api::{LongResponse, Response as Message, pages};
+use cored_proto::METHODS;
+use cored_proto::etcdserverpb as pb;
+use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use cored_proto::etcdserverpb::request_op::Request as Operation;
+use cored_proto::etcdserverpb::response_op::Response as Outcome;
+use cored_proto::mvccpb::KeyValue;
+use futures_lite::StreamExt as _;
+use http::header::{
+    ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderMap,
+    HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS,
+};
+use http::request::Parts;
+use http::{Method as Verb, Response, StatusCode};
+use http_body::{Body as HttpBody, Frame};
+use prost::Message as _;
+
+use super::body::Body;
+use super::long::Long;
+use super::{Call, Calls, Front, Origin, grpc, json, site};
+
+/// The path prefix. The key that follows may contain slashes and percent escapes.
+pub(super) const PATH: &str = "/v3/kv/raw/";
+
+const FOREIGN: Status =
+    Status::fixed(Code::PermissionDenied, "cross-site requests must not change keys");
+const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found");
+const CHANGED: Status =
+    Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
+
+/// Serves a request for `key`.
+pub(super) async fn answer<C, B>(
+    front: &Front<C>,
+    origin: &Origin,
+    key: Bytes,
+    parts: Parts,
+    body: B,
+) -> Response<Body>
+where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin,
+{
+    let result = match parts.method {
+        Verb::GET | Verb::HEAD => read(front, origin, key, &parts).await,
+        Verb::PUT | Verb::DELETE if site::is_foreign(&parts.headers, &parts.uri) => Err(FOREIGN),
+        Verb::PUT | Verb::DELETE => write(front, origin, key, &parts, body).await,
+        _ => Ok(not_allowed()),
+    };
+    let mut response = result.unwrap_or_else(|status| {
+        let mut response = json::failed(&status);
+        if status == CHANGED {
+            *response.status_mut() = StatusCode::PRECONDITION_FAILED;
+        }
+        response
+    });
+    if parts.method == Verb::HEAD {
+        let body = std::mem::replace(response.body_mut(), Body::Nothing);
+        if let Some(len) = body.size_hint().exact() {
+            response.headers_mut().entry(CONTENT_LENGTH).or_insert(len.into());
+        }
+    }
+    for (name, value) in [
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'; sandbox"),
+        (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+        (CACHE_CONTROL, "private, no-cache"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+fn not_allowed() -> Response<Body> {
+    let mut response = Response::new(Body::Nothing);
+    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, PUT, DELETE"));
+    response
+}
+
+async fn read<C: Calls>(
+    front: &Front<C>,
+    origin: &Origin,
+    key: Bytes,
+    parts: &Parts,
+) -> Result<Response<Body>, Status> {
+    let range =
+        pb::RangeRequest { key, revision: number(parts, "revision")?, ..Default::default() };
+    let (mut call, answer) = ask(front, origin, parts, "kv/range", &range).await?;
+    let (mut range, long) = match answer {
+        Message::Whole(message, held) => (decode(message)?, Ok(held)),
+        Message::Long(mut long) => (first_row(&mut long).await?, Err(long)),
+    };
+    let Some(kv) = range.kvs.pop() else {
+        call.ends(Code::Ok);
+        return Err(MISSING);
+    };
+    let mut response = Response::new(Body::Nothing);
+    let revision = range.header.map_or(0, |header| header.revision);
+    describe(&kv, revision, response.headers_mut());
+    if is_known(&parts.headers, kv.mod_revision) {
+        call.ends(Code::Ok);
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        return Ok(response);
+    }
+    response.headers_mut().insert(CONTENT_LENGTH, kv.value.len().into());
+    *response.body_mut() = match long {
+        Ok(held) => {
+            call.ends(Code::Ok);
+            call.message_sent();
+            Body::Whole(kv.value, held)
+        }
+        Err(long) => Body::Long(Box::new(Long::value(long, kv.value, call))),
+    };
+    Ok(response)
+}
+
+/// Reads a chunked response up to its first row, which is the only one for a single key.
+async fn first_row(long: &mut LongResponse) -> Result<pb::RangeResponse, Status> {
+    let mut range = pb::RangeResponse::default();
+    while range.kvs.is_empty()
+        && let Some(piece) = long.pieces.next().await
+    {
+        range.merge(piece?).map_err(|_| json::MALFORMED)?;
+    }
+    Ok(range)
+}
+
+fn describe(kv: &KeyValue, revision: i64, headers: &mut HeaderMap) {
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    headers.insert(ETAG, etag(kv.mod_revision));
+    for (name, value) in [
+        ("kv-revision", revision),
+        ("kv-create-revision", kv.create_revision),
+        ("kv-mod-revision", kv.mod_revision),
+        ("kv-version", kv.version),
+        ("kv-lease", kv.lease),
+    ] {
+        headers.insert(HeaderName::from_static(name), value.into());
+    }
+}
+
+fn etag(mod_revision: i64) -> HeaderValue {
+    HeaderValue::try_from(format!("\"{mod_revision}\"")).expect("ASCII")
+}
+
+/// Whether `If-None-Match` matches this revision.
+fn is_known(headers: &HeaderMap, mod_revision: i64) -> bool {
+    let tags = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+    tags.flat_map(|tags| tags.split(',')).any(|tag| {
+        let tag = tag.trim();
+        tag == "*" || revision(tag.strip_prefix("W/").unwrap_or(tag)) == Some(mod_revision)
+    })
+}
+
+async fn write<C, B>(
+    front: &Front<C>,
+    origin: &Origin,
+    key: Bytes,
+    parts: &Parts,
+    body: B,
+) -> Result<Response<Body>, Status>
+where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin,
+{
+    let compare = conditions(&parts.headers, &key)?;
+    let operation = if parts.method == Verb::PUT {
+        let lease = number(parts, "lease")?;
+        let value = whole(front, origin, body).await?;
+        Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
+    } else {
+        Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+    };
+    let success = vec![pb::RequestOp { request: Some(operation) }];
+    let txn = pb::TxnRequest { compare, success, failure: Vec::new() };
+    let (mut call, answer) = ask(front, origin, parts, "kv/txn", &txn).await?;
+    call.ends(Code::Ok);
+    call.message_sent();
+    let Message::Whole(answer, _held) = answer else { return Err(json::MALFORMED) };
+    let txn: pb::TxnResponse = decode(answer)?;
+    if !txn.succeeded {
+        return Err(CHANGED);
+    }
+    let outcome = txn.responses.into_iter().next().and_then(|outcome| outcome.response);
+    if matches!(outcome, Some(Outcome::ResponseDeleteRange(deleted)) if deleted.deleted == 0) {
+        return Err(MISSING);
+    }
+    let revision = txn.header.map_or(0, |header| header.revision);
+    let mut response = Response::new(Body::Nothing);
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response.headers_mut().insert("kv-revision", revision.into());
+    if parts.method == Verb::PUT {
+        response.headers_mut().insert(ETAG, etag(revision));
+    }
+    Ok(response)
+}
+
+/// Converts `If-Match` and `If-None-Match` to compares.
+fn conditions(headers: &HeaderMap, key: &Bytes) -> Result<Vec<pb::Compare>, Status> {
+    let compare = |result: CompareResult, target: CompareTarget, operand| pb::Compare {
+        result: result.into(),
+        target: target.into(),
+        key: key.clone(),
+        target_union: Some(operand),
+        ..Default::default()
+    };
+    let version = |result| compare(result, CompareTarget::Version, TargetUnion::Version(0));
+    let mut conditions = Vec::new();
+    for value in headers.get_all(IF_MATCH) {
+        conditions.push(match value.to_str().unwrap_or_default().trim() {
+            "*" => version(CompareResult::Greater),
+            tag => {
+                let revision =
+                    revision(tag).ok_or_else(|| invalid("If-Match needs one revision, or *"))?;
+                let operand = TargetUnion::ModRevision(revision);
+                compare(CompareResult::Equal, CompareTarget::Mod, operand)
+            }
+        });
+    }
+    for value in headers.get_all(IF_NONE_MATCH) {
+        if value != "*" {
+            return Err(invalid("If-None-Match can only be * for a write"));
+        }
+        conditions.push(version(CompareResult::Equal));
+    }
+    Ok(conditions)
+}
+
+/// Parses an ETag's revision. The quotes are optional, to make it easier to type in a shell.
+fn revision(tag: &str) -> Option<i64> {
+    tag.trim_matches('"').parse().ok()
+}
+
+/// Buffers a request body.
+async fn whole<C, B>(front: &Front<C>, origin: &Origin, mut body: B) -> Result<Bytes, Status>
+where
+    B: HttpBody<Data = Bytes> + Unpin,
+{
+    let bytes_max = front.config.limits.message_bytes_max;
+    let mut held = front.partial.of(origin.memory.number()).share();
+    let mut buffer = BytesMut::new();
+    loop {
+        let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
+        match held.wait(frame).await?.map(|frame| frame.map(Frame::into_data)) {
+            None => return Ok(buffer.freeze()),
+            Some(Ok(Ok(piece))) => {
+                held.add(piece.len())?;
+                buffer.extend_from_slice(&piece);
+            }
+            // Trailers.
+            Some(Ok(Err(_))) => {}
+            Some(Err(_)) => return Err(invalid("unexpected EOF")),
+        }
+        if buffer.len() > bytes_max {
+            return Err(json::too_large(buffer.len(), bytes_max));
+        }
+    }
+}
+
+/// Calls the method behind a JSON route.
+async fn ask<C: Calls>(
+    front: &Front<C>,
+    origin: &Origin,
+    parts: &Parts,
+    route: &str,
+    request: &impl prost::Message,
+) -> Result<(Call, Message), Status> {
+    let index = front.routes[route];
+    let mut call = Call::begin(&front.config, index);
+    call.message_received();
+    let caller = grpc::caller(&parts.headers, origin);
+    let request = request.encode_to_vec().into();
+    match Rc::clone(&front.calls).unary(&METHODS[index], caller, request).await {
+        Ok(answer) => Ok((call, answer)),
+        Err(status) => {
+            call.ends(status.code);
+            Err(status)
+        }
+    }
+}
+
+fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|_| json::MALFORMED)
+}
+
+/// Parses a numeric query parameter, defaulting to 0.
+fn number(parts: &Parts, name: &str) -> Result<i64, Status> {
+    match pages::values(parts.uri.query().unwrap_or_default(), name).next() {
+        None => Ok(0),
+        Some(text) => text.parse().map_err(|_| invalid(&format!("invalid {name}: {text:?}"))),
+    }
+}
+
+fn invalid(text: &str) -> Status {
+    Status { code: Code::InvalidArgument, message: text.to_owned().into() }
+}

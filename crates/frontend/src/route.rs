@@ -1,0 +1,245 @@
+//! Routes a request to gRPC, the JSON gateway or an HTTP endpoint. For non-gRPC requests, it also
+//! applies the browser access rules and adds etcd's CORS headers.
+
+use std::borrow::Cow;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use cored_http2::{End, Head};
+use cored_net::runtime;
+use http::header::{HeaderMap, HeaderValue, LOCATION};
+use http::{Method as Verb, Request, Response, StatusCode};
+use http_body::Body as HttpBody;
+
+use super::body::{Body, reserved};
+use super::grpc::Asked;
+use super::http2::Exchange;
+use super::listener::Offer;
+use super::{Calls, Front, Origin, grpc, json, pages, raw, websocket};
+
+/// Longer paths get a 404 instead of a redirect, because HPACK lets a few request bytes refer to a
+/// long path.
+const MOVED_BYTES_MAX: usize = 256;
+
+/// Starts serving an HTTP/2 request. If it is a valid gRPC call, returns its parsed headers.
+pub(super) fn of_http2<C: Calls>(
+    front: &Rc<Front<C>>,
+    origin: &Rc<Origin>,
+    head: &Rc<Head>,
+    exchange: Exchange,
+) -> Option<Asked> {
+    let path = head.get(":path").and_then(|path| std::str::from_utf8(path).ok());
+    let is_method = || path.is_some_and(|path| front.methods.contains_key(path));
+    let refusal = match origin.offer {
+        Offer::All | Offer::Grpc if head.get("content-type").is_some_and(grpc::is_grpc) => {
+            match grpc::asked(front, origin, head) {
+                Ok(asked) => {
+                    grpc::call(front, asked.clone(), exchange);
+                    return Some(asked);
+                }
+                Err(refusal) => refusal,
+            }
+        }
+        Offer::Grpc => grpc::wrong_content_type(head),
+        Offer::All if is_method() => grpc::wrong_content_type(head),
+        _ => {
+            let (front, origin) = (Rc::clone(front), Rc::clone(origin));
+            let answer = async move |request| answer(&front, &origin, request).await;
+            runtime::spawn(exchange.respond(Rc::clone(head), answer));
+            return None;
+        }
+    };
+    exchange.answer(&refusal.into(), None, End::Last);
+    None
+}
+
+/// Serves any non-gRPC request, over HTTP/1.1 or HTTP/2.
+pub(super) async fn answer<C, B>(
+    front: &Rc<Front<C>>,
+    origin: &Rc<Origin>,
+    request: Request<B>,
+) -> Response<Body>
+where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin + 'static,
+{
+    let response = respond(front, origin, request).await;
+    reserved(response, &origin.memory).await
+}
+
+async fn respond<C, B>(
+    front: &Rc<Front<C>>,
+    origin: &Rc<Origin>,
+    request: Request<B>,
+) -> Response<Body>
+where
+    C: Calls,
+    B: HttpBody<Data = Bytes> + Unpin + 'static,
+{
+    let path = decoded(request.uri().path()).into_owned();
+    if origin.offer == Offer::Monitoring {
+        return match pages::is_monitoring(&path) {
+            true => pages::answer(front, origin, &path, &request).await,
+            false => pages::missing(),
+        };
+    }
+    let access = &front.config.access;
+    if !origin.is_secure
+        && let Some(refusal) = access.refusal(&request)
+    {
+        return refusal;
+    }
+    let allowed = access.origin(request.headers());
+    let has_gateway = !access.no_gateway;
+    if has_gateway && let Some(key) = request.uri().path().strip_prefix(raw::PATH) {
+        let key = Bytes::from(unescaped(key));
+        let (parts, body) = request.into_parts();
+        return raw::answer(front, origin, key, parts, body).await;
+    }
+    let mut response = if request.method() == Verb::OPTIONS {
+        Response::new(Body::Nothing)
+    } else if let Some(clean) = cleaned(&path).filter(|clean| clean.len() <= MOVED_BYTES_MAX) {
+        moved(&clean, request.uri().query())
+    } else if has_gateway
+        && let Some(below) =
+            // Old clients use v3beta.
+            path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+    {
+        let (parts, body) = request.into_parts();
+        match websocket::is_wanted(&parts) {
+            true => websocket::accept(front, origin, below, parts),
+            false => json::answer(front, origin, below, parts, body).await,
+        }
+    } else {
+        pages::answer(front, origin, &path, &request).await
+    };
+    if let Some(allowed) = allowed {
+        cors(response.headers_mut(), allowed);
+    }
+    response
+}
+
+/// Lets pages from `origin` read the response.
+fn cors(headers: &mut HeaderMap, origin: HeaderValue) {
+    for (name, value) in [
+        ("access-control-allow-headers", "accept, content-type, authorization"),
+        ("access-control-allow-methods", "POST, GET, OPTIONS, PUT, DELETE"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    headers.insert("access-control-allow-origin", origin);
+}
+
+/// Decodes percent escapes. If the result is not UTF-8, returns the path unchanged, which matches
+/// no route.
+fn decoded(path: &str) -> Cow<'_, str> {
+    if !path.contains('%') {
+        return Cow::Borrowed(path);
+    }
+    String::from_utf8(unescaped(path)).map_or(Cow::Borrowed(path), Cow::Owned)
+}
+
+fn unescaped(text: &str) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((&byte, after)) = rest.split_first() {
+        let hex = after.first_chunk::<2>().and_then(|hex| std::str::from_utf8(hex).ok());
+        match hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
+            Some(escaped) if byte == b'%' => {
+                bytes.push(escaped);
+                rest = &after[2..];
+            }
+            _ => {
+                bytes.push(byte);
+                rest = after;
+            }
+        }
+    }
+    bytes
+}
+
+/// Returns where Go's router would redirect a path with `.`, `..` or empty segments, or `None` if
+/// it has none.
+fn cleaned(path: &str) -> Option<String> {
+    if path == "/v3" {
+        return Some("/v3/".into());
+    }
+    let odd = |part: &str| matches!(part, "" | "." | "..");
+    if !path.starts_with('/') || !path[1..].trim_end_matches('/').split('/').any(odd) {
+        let is_canonical = path == "/" || !path.ends_with("//");
+        if is_canonical {
+            return None;
+        }
+    }
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            part => parts.push(part),
+        }
+    }
+    let slash = if path.ends_with('/') && !parts.is_empty() { "/" } else { "" };
+    let clean = format!("/{}{slash}", parts.join("/"));
+    (clean != path).then_some(clean)
+}
+
+/// Redirects to a decoded path. It is re-escaped as in Go, because browsers treat `/\evil.example`
+/// as another site's address.
+fn moved(path: &str, query: Option<&str>) -> Response<Body> {
+    let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte);
+    let mut location = grpc::percent_encoded(path, stays);
+    if let Some(query) = query {
+        location.extend(["?", query]);
+    }
+    let mut response = Response::new(Body::Nothing);
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(LOCATION, location);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{LOCATION, cleaned, decoded, moved};
+
+    #[test]
+    fn non_canonical_paths_are_redirected() {
+        for (path, clean) in [
+            ("/v3", "/v3/"),
+            ("/v3//kv/put", "/v3/kv/put"),
+            ("/v3/kv/../kv/./put/", "/v3/kv/put/"),
+            ("//", "/"),
+            ("/../..", "/"),
+            ("/v3/kv//", "/v3/kv/"),
+        ] {
+            assert_eq!(cleaned(path).as_deref(), Some(clean), "{path}");
+            assert_eq!(cleaned(clean), None, "{clean}");
+        }
+        for path in ["/", "/health", "/v3/kv/put", "/v3/kv/put/", "/a..b"] {
+            assert_eq!(cleaned(path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_redirect_stays_on_this_site() {
+        for (path, query, location) in [
+            ("/\\evil.example/x", None, "/%5Cevil.example/x"),
+            ("/\t/evil.example", None, "/%09/evil.example"),
+            ("/a b?c%/\u{e9}", Some("d=%20"), "/a%20b%3Fc%25/%C3%A9?d=%20"),
+            ("/v3/", None, "/v3/"),
+        ] {
+            assert_eq!(moved(path, query).headers()[LOCATION], location);
+        }
+    }
+
+    #[test]
+    fn only_valid_escapes_are_decoded() {
+        for (path, text) in
+            [("/%70ut", "/put"), ("/a", "/a"), ("/%", "/%"), ("/%zz%4", "/%zz%4"), ("/%ff", "/%ff")]
+        {
+            assert_eq!(decoded(path), text);
+        }
+    }
+}

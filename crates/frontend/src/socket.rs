@@ -1,0 +1,423 @@
+//! A buffered socket with optional TLS, which also implements hyper's I/O traits. The connection's
+//! task flushes the output at the end of each poll, so responses that are ready together need one
+//! system call and few TLS records.
+
+use std::cell::RefCell;
+use std::io;
+use std::net::TcpStream;
+use std::os::fd::{AsRawFd, RawFd};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use cored_net::runtime::Stream;
+use cored_net::tls::Session;
+use hyper::rt::{ReadBufCursor, Write as _};
+
+/// Once this much is buffered, hyper's next write waits for a flush.
+const BUFFERED_MAX: usize = 128 << 10;
+
+/// Writes of at least this size bypass an empty buffer: copying would cost more than the system
+/// call.
+const DIRECT_MIN: usize = 64 << 10;
+
+/// Maximum bytes read per poll of a connection before yielding, so that a client that sends
+/// continuously cannot monopolize the core.
+const READ_MAX: usize = 64 << 10;
+
+/// Maximum empty output buffers kept for reuse.
+const SPARE_MAX: usize = 64;
+
+/// Larger output buffers are not reused.
+const SPARE_BYTES_MAX: usize = 2 * BUFFERED_MAX;
+
+/// Buffers shared by a core's sockets, so that idle connections hold none.
+#[derive(Debug)]
+pub(super) struct Buffers {
+    read: RefCell<Box<[u8]>>,
+    spare: RefCell<Vec<Vec<u8>>>,
+}
+
+impl Default for Buffers {
+    fn default() -> Self {
+        Buffers { read: RefCell::new(vec![0; READ_MAX].into()), spare: RefCell::default() }
+    }
+}
+
+impl Buffers {
+    pub(super) fn take(&self) -> Vec<u8> {
+        self.spare.borrow_mut().pop().unwrap_or_default()
+    }
+
+    pub(super) fn give(&self, mut buffer: Vec<u8>) {
+        let mut spare = self.spare.borrow_mut();
+        if spare.len() < SPARE_MAX && (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) {
+            buffer.clear();
+            spare.push(buffer);
+        }
+    }
+}
+
+/// A socket handle. hyper and the connection's task each hold a clone.
+pub(super) struct Socket<O> {
+    owner: Rc<O>,
+    state: Rc<RefCell<State>>,
+}
+
+impl<O> Clone for Socket<O> {
+    fn clone(&self) -> Self {
+        Socket { owner: Rc::clone(&self.owner), state: Rc::clone(&self.state) }
+    }
+}
+
+struct State {
+    stream: Stream,
+    session: Option<Box<Session>>,
+    /// Decrypted bytes that hyper has not read yet. Without TLS, only a connection's first bytes go
+    /// here.
+    unread: BytesMut,
+    /// Output waiting to be encrypted.
+    unsealed: Vec<u8>,
+    /// Output ready for the socket, and how much of it has been sent.
+    out: Vec<u8>,
+    sent: usize,
+    /// Bytes received in the current poll.
+    read: usize,
+    /// The last read would have blocked.
+    starved: bool,
+    /// [`Socket::linger`] found the socket readable, which the executor does not know yet.
+    readable: bool,
+    closed: bool,
+}
+
+/// Owns the shared buffers and counts bytes for the metrics.
+pub(super) trait Owner {
+    fn buffers(&self) -> &Buffers;
+    fn received(&self, bytes: usize);
+    fn sent(&self, bytes: usize);
+}
+
+impl<O: Owner> Socket<O> {
+    /// Fails if the socket cannot be registered, or the client has sent invalid TLS records.
+    pub(super) fn new(
+        owner: Rc<O>,
+        stream: TcpStream,
+        mut session: Option<Box<Session>>,
+    ) -> io::Result<Socket<O>> {
+        let mut unread = BytesMut::new();
+        if let Some(session) = &mut session {
+            // Data may have arrived along with the end of the handshake.
+            session.open(&[], &mut unread)?;
+        }
+        let state = State {
+            stream: Stream::new(stream)?,
+            session,
+            unread,
+            unsealed: Vec::new(),
+            out: Vec::new(),
+            sent: 0,
+            read: 0,
+            starved: false,
+            readable: false,
+            closed: false,
+        };
+        Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
+    }
+
+    pub(super) fn fd(&self) -> RawFd {
+        self.state.borrow().stream.as_raw_fd()
+    }
+
+    /// Peeks at whether the client's first bytes are `start`. They stay in `unread` for hyper.
+    pub(super) fn poll_begins_with(
+        &self,
+        cx: &mut Context<'_>,
+        start: &[u8],
+    ) -> Poll<io::Result<bool>> {
+        let mut state = self.state.borrow_mut();
+        loop {
+            let have = state.unread.len().min(start.len());
+            if state.unread[..have] != start[..have] {
+                return Poll::Ready(Ok(false));
+            }
+            if have == start.len() {
+                return Poll::Ready(Ok(true));
+            }
+            // Read no more than needed, so that hyper can read the rest without a copy through
+            // `unread`.
+            if !ready!(state.poll_receive(cx, &*self.owner, start.len() - have))? {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+        }
+    }
+
+    /// Resets the [`READ_MAX`] budget. Call at the start of each poll of the connection.
+    pub(super) fn begin_turn(&self) {
+        self.state.borrow_mut().read = 0;
+    }
+
+    /// Flushes the buffered output.
+    pub(super) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.state.borrow_mut().poll_send(cx, &*self.owner)
+    }
+
+    /// Receives bytes into `into`. Returns false at EOF.
+    pub(super) fn poll_receive(
+        &self,
+        cx: &mut Context<'_>,
+        into: &mut BytesMut,
+    ) -> Poll<io::Result<bool>> {
+        let state = &mut *self.state.borrow_mut();
+        if state.unread.is_empty() && !ready!(state.poll_receive(cx, &*self.owner, READ_MAX))? {
+            return Poll::Ready(Ok(false));
+        }
+        into.unsplit(std::mem::take(&mut state.unread));
+        Poll::Ready(Ok(true))
+    }
+
+    /// Receives bytes and passes them to `take`. Returns `None` at EOF.
+    pub(super) fn poll_read_with<T>(
+        &self,
+        cx: &mut Context<'_>,
+        take: impl FnOnce(&[u8]) -> T,
+    ) -> Poll<io::Result<Option<T>>> {
+        let state = &mut *self.state.borrow_mut();
+        if state.unread.is_empty() && state.session.is_none() {
+            let mut buffer = self.owner.buffers().read.borrow_mut();
+            let count = ready!(state.poll_socket(cx, &*self.owner, &mut buffer))?;
+            return Poll::Ready(Ok((count > 0).then(|| take(&buffer[..count]))));
+        }
+        if state.unread.is_empty() && !ready!(state.poll_receive(cx, &*self.owner, READ_MAX))? {
+            return Poll::Ready(Ok(None));
+        }
+        // Idle connections hold no buffer.
+        Poll::Ready(Ok(Some(take(&std::mem::take(&mut state.unread)))))
+    }
+
+    /// Moves `output` into the output buffer.
+    pub(super) fn add_output(&self, output: &mut Vec<u8>) {
+        let mut state = self.state.borrow_mut();
+        let gathering = state.gathering(self.owner.buffers());
+        if gathering.is_empty() {
+            std::mem::swap(gathering, output);
+        } else {
+            gathering.append(output);
+        }
+    }
+
+    /// Flushes and closes the connection. With `discards`, then discards input until the client
+    /// closes too.
+    pub(super) fn poll_close(&self, discards: bool, cx: &mut Context<'_>) -> Poll<()> {
+        if ready!(Pin::new(&mut self.clone()).poll_shutdown(cx)).is_err() || !discards {
+            return Poll::Ready(());
+        }
+        self.begin_turn();
+        let mut state = self.state.borrow_mut();
+        let mut buffer = self.owner.buffers().read.borrow_mut();
+        while ready!(state.poll_socket(cx, &*self.owner, &mut buffer)).is_ok_and(|count| count > 0)
+        {
+        }
+        Poll::Ready(())
+    }
+
+    /// Buffers whatever `write` appends, without limit. The caller must await [`Socket::poll_send`]
+    /// between calls.
+    pub(super) fn push(&self, write: impl FnOnce(&mut Vec<u8>)) {
+        write(self.state.borrow_mut().gathering(self.owner.buffers()));
+    }
+
+    pub(super) fn output_bytes(&self) -> usize {
+        self.state.borrow().gathered()
+    }
+
+    /// If all input has been read, calls `wait` to block until the socket is readable, and returns
+    /// whether it is. If so, the next read calls `recv` directly, bypassing the executor.
+    pub(super) fn linger(&self, wait: impl FnOnce(RawFd) -> bool) -> bool {
+        let mut state = self.state.borrow_mut();
+        state.readable = state.starved && wait(state.stream.as_raw_fd());
+        state.readable
+    }
+}
+
+impl State {
+    fn poll_send(&mut self, cx: &mut Context<'_>, owner: &impl Owner) -> Poll<io::Result<()>> {
+        loop {
+            while self.sent < self.out.len() {
+                let rest = &self.out[self.sent..];
+                let count = ready!(self.stream.poll_write(cx, rest))?;
+                owner.sent(count);
+                self.sent += count;
+            }
+            if self.sent > 0 {
+                self.sent = 0;
+                owner.buffers().give(std::mem::take(&mut self.out));
+            }
+            match &mut self.session {
+                Some(session) if !self.unsealed.is_empty() => {
+                    self.out = owner.buffers().take();
+                    session.seal(&self.unsealed, &mut self.out)?;
+                    owner.buffers().give(std::mem::take(&mut self.unsealed));
+                }
+                _ => return Poll::Ready(Ok(())),
+            }
+        }
+    }
+
+    /// Receives bytes into `unread`, up to `limit` without TLS. Returns false at EOF.
+    fn poll_receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        owner: &impl Owner,
+        limit: usize,
+    ) -> Poll<io::Result<bool>> {
+        let mut buffer = owner.buffers().read.borrow_mut();
+        loop {
+            let Some(session) = &self.session else {
+                let count = ready!(self.poll_socket(cx, owner, &mut buffer[..limit]))?;
+                self.unread.extend_from_slice(&buffer[..count]);
+                return Poll::Ready(Ok(count > 0));
+            };
+            if session.has_peer_closed() {
+                return Poll::Ready(Ok(false));
+            }
+            let count = ready!(self.poll_socket(cx, owner, &mut buffer))?;
+            let session = self.session.as_mut().expect("just seen");
+            session.open(&buffer[..count], &mut self.unread)?;
+            if count == 0 || !self.unread.is_empty() {
+                return Poll::Ready(Ok(count > 0));
+            }
+        }
+    }
+
+    /// Reads from the socket into `buffer`, yielding after [`READ_MAX`] bytes per poll.
+    fn poll_socket(
+        &mut self,
+        cx: &mut Context<'_>,
+        owner: &impl Owner,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.read >= READ_MAX {
+            self.starved = false;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let limit = buffer.len().min(READ_MAX - self.read);
+        let read = match self.read_directly(&mut buffer[..limit]) {
+            Some(read) => Poll::Ready(read),
+            None => self.stream.poll_read(cx, &mut buffer[..limit]),
+        };
+        self.starved = read.is_pending();
+        let count = ready!(read)?;
+        owner.received(count);
+        self.read += count;
+        Poll::Ready(Ok(count))
+    }
+
+    /// Calls `recv` if [`Socket::linger`] found data. The executor would not try, because it is
+    /// still waiting for a readiness event. Returns `None` if there is nothing to read.
+    fn read_directly(&mut self, buffer: &mut [u8]) -> Option<io::Result<usize>> {
+        if !std::mem::take(&mut self.readable) {
+            return None;
+        }
+        let (fd, into) = (self.stream.as_raw_fd(), buffer.as_mut_ptr().cast());
+        // SAFETY: the kernel writes only into the buffer, and not more than its length.
+        let count = unsafe { libc::recv(fd, into, buffer.len(), libc::MSG_DONTWAIT) };
+        match usize::try_from(count).map_err(|_| io::Error::last_os_error()) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
+            read => Some(read),
+        }
+    }
+
+    /// The buffer to append output to.
+    fn gathering(&mut self, buffers: &Buffers) -> &mut Vec<u8> {
+        let gathering = match self.session {
+            Some(_) => &mut self.unsealed,
+            None => &mut self.out,
+        };
+        if gathering.capacity() == 0 {
+            *gathering = buffers.take();
+        }
+        gathering
+    }
+
+    fn gathered(&self) -> usize {
+        self.unsealed.len() + self.out.len() - self.sent
+    }
+}
+
+impl<O: Owner> hyper::rt::Read for Socket<O> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        mut into: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        let state = &mut *self.state.borrow_mut();
+        if state.unread.is_empty() && state.session.is_none() {
+            let mut buffer = self.owner.buffers().read.borrow_mut();
+            let limit = buffer.len().min(into.remaining());
+            let count = ready!(state.poll_socket(cx, &*self.owner, &mut buffer[..limit]))?;
+            into.put_slice(&buffer[..count]);
+            return Poll::Ready(Ok(()));
+        }
+        if state.unread.is_empty() {
+            ready!(state.poll_receive(cx, &*self.owner, READ_MAX))?;
+        }
+        let count = state.unread.len().min(into.remaining());
+        into.put_slice(&state.unread[..count]);
+        state.unread.advance(count);
+        if state.unread.is_empty() {
+            // Idle connections hold no buffer.
+            state.unread = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<O: Owner> hyper::rt::Write for Socket<O> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.state.borrow_mut();
+        let state = &mut *state;
+        if state.gathered() >= BUFFERED_MAX {
+            ready!(state.poll_send(cx, &*self.owner))?;
+        }
+        if state.out.is_empty() && bytes.len() >= DIRECT_MIN && state.session.is_none() {
+            let count = ready!(state.stream.poll_write(cx, bytes))?;
+            self.owner.sent(count);
+            return Poll::Ready(Ok(count));
+        }
+        let count = bytes.len().min(BUFFERED_MAX);
+        state.gathering(self.owner.buffers()).extend_from_slice(&bytes[..count]);
+        if state.sent >= BUFFERED_MAX {
+            // With a slow reader the buffer may never drain, so discard what has been sent.
+            state.out.drain(..state.sent);
+            state.sent = 0;
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    /// Always ready: the connection's task flushes after each poll of hyper.
+    fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.state.borrow_mut();
+        ready!(state.poll_send(cx, &*self.owner))?;
+        let state = &mut *state;
+        if !state.closed {
+            if let Some(session) = &mut state.session {
+                // This is idempotent.
+                session.close(&mut state.out);
+                ready!(state.poll_send(cx, &*self.owner))?;
+            }
+            state.closed = true;
+            return state.stream.poll_close(cx);
+        }
+        Poll::Ready(Ok(()))
+    }
+}

@@ -1,0 +1,255 @@
+//! Invalid bytes, incomplete requests and floods. The sender gets an error, and other clients are
+//! unaffected.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use cored_net::testing::connect_from;
+use http::Request;
+
+use super::test_server::{TestServer, answer, call, client, request, wait};
+use super::{ECHOED, PUT};
+use crate::Limits;
+
+/// Checks that the server still serves a well-behaved client.
+fn still_serves(server: &TestServer) {
+    let answer = client(server, async |client| call(&client, request(PUT), &[ECHOED]).await);
+    assert_eq!(answer.expect("a response").body, ECHOED);
+}
+
+#[test]
+fn invalid_paths_methods_and_content_types_get_grpc_gos_errors() {
+    let server = TestServer::open();
+    client(&server, async |client| {
+        let end = async |request| {
+            let answer = call(&client, request, &[ECHOED]).await.expect("a response");
+            let (code, text) = answer.end();
+            (answer.status, code, text)
+        };
+        let expected = |status: u16, code: &str, text: &str| (status, code.into(), text.into());
+        assert_eq!(
+            end(request("/etcdserverpb.KV/Nope")).await,
+            expected(200, "12", "unknown method Nope for service etcdserverpb.KV")
+        );
+        assert_eq!(end(request("/x.Y/Z")).await, expected(200, "12", "unknown service x.Y"));
+        assert_eq!(
+            end(request("/foo")).await,
+            expected(200, "12", "malformed method name: \"/foo\"")
+        );
+        let text = Request::post(format!("http://x{PUT}")).header("content-type", "text/plain");
+        assert_eq!(
+            end(text).await,
+            expected(415, "3", "invalid gRPC request content-type \"text/plain\"")
+        );
+        let get = Request::get(format!("http://x{PUT}")).header("content-type", "application/grpc");
+        assert_eq!(
+            end(get).await,
+            expected(
+                405,
+                "13",
+                "Received a HEADERS frame with :method \"GET\" which should be POST"
+            )
+        );
+        assert_eq!(
+            end(request(PUT).header("grpc-encoding", "snappy")).await,
+            expected(200, "12", "grpc: Decompressor is not installed for grpc-encoding \"snappy\"")
+        );
+        let empty = call(&client, request(PUT), &[]).await.expect("a response");
+        assert_eq!(empty.end(), ("2".into(), "EOF".into()));
+        let cut = call(&client, request(PUT), &[b"\0\0\0\0\x05ab"]).await.expect("a response");
+        assert_eq!(cut.end(), ("2".into(), "unexpected EOF".into()));
+        let large = call(&client, request(PUT), &[b"\0\x7f\0\0\0"]).await.expect("a response");
+        let text = "grpc: received message larger than max (2130706432 vs. 2097152)";
+        assert_eq!(large.end(), ("8".into(), text.into()));
+    });
+    still_serves(&server);
+}
+
+/// Compresses and frames a message.
+fn gzipped(message: &[u8]) -> Vec<u8> {
+    let mut frame = flate2::write::GzEncoder::new(vec![1, 0, 0, 0, 0], flate2::Compression::fast());
+    frame.write_all(message).expect("a Vec grows");
+    let mut frame = frame.finish().expect("a Vec grows");
+    let len = u32::try_from(frame.len() - 5).expect("short");
+    frame[1..5].copy_from_slice(&len.to_be_bytes());
+    frame
+}
+
+#[test]
+fn compressed_requests_are_size_limited_and_get_compressed_responses() {
+    let server = TestServer::open();
+    client(&server, async |client| {
+        let ask = async |frame: &[u8]| {
+            let request = request(PUT).header("grpc-encoding", "gzip");
+            call(&client, request, &[frame]).await.expect("a response")
+        };
+        let longest = vec![7; 2 << 20];
+        for (frame, message) in [
+            (gzipped(b"abc"), &b"abc"[..]),
+            // Compression is optional for each message.
+            (ECHOED.to_vec(), b"abc"),
+            (gzipped(&longest), &longest),
+        ] {
+            let answer = ask(&frame).await;
+            assert_eq!(
+                (&answer.headers["grpc-encoding"], answer.body[0]),
+                (&"gzip".parse().expect("text"), 1)
+            );
+            let mut text = Vec::new();
+            let mut decoder = flate2::read::GzDecoder::new(&answer.body[5..]);
+            decoder.read_to_end(&mut text).expect("well-formed");
+            assert!(text == message);
+        }
+        assert_eq!(ask(b"\0\0\0\0\0").await.body, b"\0\0\0\0\0"[..]);
+        // A few kilobytes that would expand to 10 MB.
+        let text = "grpc: received message after decompression larger than max 2097152";
+        assert_eq!(ask(&gzipped(&vec![0; 10 << 20])).await.end(), ("8".into(), text.into()));
+        let text = "grpc: failed to decompress the message: gzip: invalid header";
+        assert_eq!(ask(b"\x01\0\0\0\x0cno gzip data").await.end(), ("13".into(), text.into()));
+        let mut cut = gzipped(&[7; 1000]);
+        let len = cut.len() - 8;
+        cut.truncate(len);
+        cut[4] -= 8;
+        let text = "grpc: failed to read decompressed data: gzip: invalid checksum";
+        assert_eq!(ask(&cut).await.end(), ("13".into(), text.into()));
+    });
+    still_serves(&server);
+}
+
+#[test]
+fn an_http2_violation_gets_a_goaway_with_the_reason() {
+    let server = TestServer::open();
+    // The first frame is DATA on stream 0.
+    let answer = server.raw(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x01\0\0\0\0\0\0x");
+    assert!(answer.ends_with("\0\0\0\x01"), "GOAWAY with PROTOCOL_ERROR: {answer:?}");
+    still_serves(&server);
+}
+
+#[test]
+fn incomplete_headers_time_out() {
+    let limits = Limits { head_timeout: Duration::from_millis(100), ..Limits::default() };
+    let server = TestServer::with(limits);
+    for half in [&b""[..], b"PRI * HTTP", b"GET /health HTTP/1.1\r\nHost:"] {
+        let mut stream = server.connect();
+        stream.write_all(half).expect("sent");
+        let mut answer = Vec::new();
+        stream.read_to_end(&mut answer).expect("closed by the server");
+    }
+    still_serves(&server);
+}
+
+#[test]
+fn unfinished_requests_do_not_block_others() {
+    let limits = Limits {
+        partial_bytes_max: 300_000,
+        partial_pause_max: Duration::from_millis(20),
+        ..Limits::default()
+    };
+    let server = TestServer::with(limits);
+    let message = [&b"\0\0\x03\x0d\x40"[..], &[7; 200_000]].concat();
+    client(&server, async |client| {
+        let mut opened = client.clone().ready().await.expect("open");
+        // Together more than `partial_bytes_max`.
+        let begun = [1, 2, 3].map(|_| {
+            let head = request(PUT).body(()).expect("a request");
+            let (response, mut sender) = opened.send_request(head, false).expect("open");
+            sender.send_data(message[..110_000].to_vec().into(), false).expect("open");
+            (response, sender)
+        });
+        let whole = async || call(&client, request(PUT), &[&message]).await.expect("a response");
+        while whole().await.body.is_empty() {}
+        let mut ended = Vec::new();
+        for (response, mut sender) in begun {
+            let _ = sender.send_data(message[110_000..].to_vec().into(), true);
+            ended.push(answer(response).await.expect("a response").end().0);
+        }
+        assert!(ended.contains(&"8".into()), "no request was rejected: {ended:?}");
+    });
+}
+
+#[test]
+fn a_peer_that_ignores_pings_is_disconnected() {
+    let limits = Limits {
+        keepalive_interval: Duration::from_millis(50),
+        keepalive_timeout: Duration::from_millis(50),
+        ..Limits::default()
+    };
+    let server = TestServer::with(limits);
+    let mut stream = server.connect();
+    // The client opens HTTP/2 correctly and then goes silent.
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
+    let mut answer = Vec::new();
+    let _ = stream.read_to_end(&mut answer);
+    wait(|| server.open_connections() == 0);
+    still_serves(&server);
+}
+
+#[test]
+fn excess_connections_are_evicted_from_the_busiest_address() {
+    let server = TestServer::with(Limits { connections_max: 4, ..Limits::default() });
+    let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
+    let connect = |from: &str| {
+        let mut socket = connect_from(from, server.address);
+        socket.write_all(request).expect("sent");
+        socket.read_exact(&mut [0]).expect("a core serves the connection");
+        socket
+    };
+    let mut other = connect("127.0.0.2");
+    let mut busy: Vec<_> = (0..6).map(|_| connect("127.0.0.3")).collect();
+    let answers = |socket: &mut TcpStream| {
+        let mut received = String::new();
+        // Both fail if the connection was closed.
+        let _ = socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let _ = socket.read_to_string(&mut received);
+        received.matches("up 1").count() == 2
+    };
+    assert!(answers(&mut other));
+    assert_eq!(busy.iter_mut().map(answers).filter(|answers| *answers).count(), 3);
+}
+
+#[test]
+fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
+    let server = TestServer::with(Limits { all_streams_max: 40, ..Limits::default() });
+    let address = server.address;
+    let counts = client(&server, async |_| {
+        let (mut open, mut counts) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            let stream = tokio::net::TcpStream::connect(address).await.expect("the server listens");
+            let (mut client, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
+            tokio::spawn(connection);
+            let before = open.len();
+            let status = loop {
+                client = client.ready().await.expect("open");
+                let request = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+                let (response, sender) = client.send_request(request, false).expect("sent");
+                let response = response.await.expect("headers");
+                match response.headers().get("grpc-status").cloned() {
+                    None => open.push((response, sender)),
+                    Some(status) => break status,
+                }
+            };
+            assert_eq!(status, "8", "RESOURCE_EXHAUSTED");
+            counts.push(open.len() - before);
+        }
+        counts
+    });
+    assert_eq!(counts, [20, 10, 5]);
+}
+
+#[test]
+fn the_stream_limit_is_advertised() {
+    let server = TestServer::with(Limits { streams_max: 4, ..Limits::default() });
+    client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let mut open = Vec::new();
+        for _ in 0..4 {
+            let request = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+            let (response, sender) = client.send_request(request, false).expect("sent");
+            open.push((response.await.expect("headers"), sender));
+            client = client.ready().await.expect("open");
+        }
+        assert_eq!(client.current_max_send_streams(), 4);
+    });
+    still_serves(&server);
+}

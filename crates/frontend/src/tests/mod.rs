@@ -1,0 +1,511 @@
+//! Tests the frontend with clients over real sockets.
+
+mod framing;
+mod gateway;
+mod hostile;
+mod page;
+mod raw;
+mod secure;
+mod test_server;
+mod websocket;
+
+use std::io::{Read, Write};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_api::status::Code;
+use cored_http2::client::{self, Client};
+use futures_lite::future::or;
+
+use super::{FrontEvent, Limits};
+use test_server::{TestServer, call, request, wait};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const ECHOED: &[u8] = b"\0\0\0\0\x03abc";
+
+#[test]
+fn a_unary_call_returns_a_frame_and_a_status() {
+    let server = TestServer::open();
+    let answer =
+        test_server::client(&server, async |client| call(&client, request(PUT), &[ECHOED]).await);
+    let answer = answer.expect("a response");
+    assert_eq!((answer.status, &answer.body[..]), (200, ECHOED));
+    assert_eq!(answer.headers["content-type"], "application/grpc");
+    assert!(answer.headers.get("content-length").is_none());
+    assert_eq!(answer.end(), ("0".into(), String::new()));
+    assert_eq!(answer.trailers["grpc-status"], "0");
+    wait(|| {
+        server
+            .events
+            .lock()
+            .expect("not poisoned")
+            .iter()
+            .any(|t| matches!(t, FrontEvent::Handled { .. }))
+    });
+    let events = server.events.lock().expect("not poisoned").clone();
+    let calls = events
+        .iter()
+        .filter(|t| !matches!(t, FrontEvent::BytesReceived { .. } | FrontEvent::BytesSent { .. }));
+    let method = cored_proto::METHODS.iter().position(|m| m.name == "Put").expect("a method");
+    let expected = [
+        FrontEvent::Started { method },
+        FrontEvent::MessageReceived { method },
+        FrontEvent::MessageSent { method },
+        FrontEvent::Handled { method, code: Code::Ok },
+    ];
+    assert!(calls.eq(&expected), "{events:?}");
+}
+
+#[test]
+fn an_error_is_sent_in_the_headers_with_an_escaped_message() {
+    let server = TestServer::open();
+    let path = "/etcdserverpb.KV/DeleteRange";
+    let answer =
+        test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
+    let answer = answer.expect("a response");
+    assert_eq!((answer.status, answer.body.len()), (200, 0));
+    assert_eq!(answer.headers["grpc-status"], "5");
+    assert_eq!(answer.headers["grpc-message"], "no such k%C3%A9y: 100%25");
+    assert!(answer.trailers.is_empty());
+}
+
+#[test]
+fn metadata_reaches_the_service() {
+    let server = TestServer::open();
+    test_server::client(&server, async |client| {
+        let plain = request(PUT).header("token", "t1").header("hasleader", "true");
+        call(&client, plain.header("client-api-version", "3.7"), &[ECHOED]).await.expect("ok");
+        let bearer = request(PUT).header("authorization", "Bearer t2");
+        call(&client, bearer, &[ECHOED]).await.expect("ok");
+    });
+    let heard = server.heard.lock().expect("not poisoned").clone();
+    assert!(heard[0].contains("Some(\"t1\"), requires_leader: true"), "{heard:?}");
+    assert!(heard[0].contains("client_api_version: Some(\"3.7\"), json: false"), "{heard:?}");
+    assert!(heard[1].contains("Some(\"t2\"), requires_leader: false"), "{heard:?}");
+}
+
+/// Some clients send all member addresses, or a Unix socket path.
+#[test]
+fn the_authority_of_a_request_can_be_anything() {
+    let server = TestServer::open();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let answer = async |authority| {
+        let socket = tokio::net::TcpStream::connect(server.address).await.expect("it listens");
+        let (client, served) = Client::new(socket, 1 << 20, 1 << 20);
+        let call = async {
+            let head = Rc::new(client::head(authority, PUT, "a test"));
+            let mut call = client.start(&head, ECHOED.into(), true).await.expect("open");
+            call.only().await.expect("a response")
+        };
+        or(call, async {
+            served.await;
+            panic!("the connection closed")
+        })
+        .await
+    };
+    runtime.expect("a runtime").block_on(async {
+        for authority in ["", "#initially=[http://a:1;http://b:2]", "%2Frun%2Fcored.sock", "a b"] {
+            assert_eq!(answer(authority).await, &ECHOED[5..], "{authority:?}");
+        }
+    });
+}
+
+#[test]
+fn a_bidirectional_stream_responds_until_the_client_closes_it() {
+    let server = TestServer::open();
+    test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let request = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+        let (response, mut sender) = client.send_request(request, false).expect("sent");
+        let mut body = response.await.expect("immediate headers").into_body();
+        for text in ["abc", "xyz"] {
+            let frame = [b"\0\0\0\0\x03", text.as_bytes()].concat();
+            sender.send_data(frame.clone().into(), false).expect("open");
+            assert_eq!(body.data().await.expect("open").expect("no error"), frame);
+        }
+        sender.send_data(Bytes::new(), true).expect("open");
+        assert!(body.data().await.is_none());
+        let trailers = body.trailers().await.expect("no error").expect("trailers");
+        assert_eq!(trailers["grpc-status"], "0");
+    });
+    wait(|| server.count_heard("dropped") == 1);
+}
+
+#[test]
+fn a_failed_stream_reports_its_status_in_the_trailers() {
+    let server = TestServer::open();
+    let path = "/v3electionpb.Election/Observe";
+    let answer =
+        test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
+    assert_eq!(answer.expect("a response").end(), ("14".into(), "not now".into()));
+}
+
+#[test]
+fn a_stream_fails_after_its_timeout() {
+    let server = TestServer::open();
+    test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        // Long enough for the call to start, even on a busy machine.
+        let request = request("/etcdserverpb.Watch/Watch").header("grpc-timeout", "500m");
+        let request = request.body(()).expect("a request");
+        let (response, _sender) = client.send_request(request, false).expect("sent");
+        let answer = test_server::answer(response).await.expect("a response");
+        assert_eq!(answer.end(), ("4".into(), "context deadline exceeded".into()));
+    });
+    assert_eq!(server.count_heard("dropped"), 1);
+}
+
+#[test]
+fn a_stream_reset_cancels_its_call() {
+    let server = TestServer::open();
+    test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let mut dropped = 0;
+        for path in ["/etcdserverpb.KV/Compact", "/etcdserverpb.Watch/Watch"] {
+            let request = request(path).body(()).expect("a request");
+            let (_response, mut sender) = client.send_request(request, false).expect("sent");
+            sender.send_data(ECHOED.into(), false).expect("open");
+            // Once this call returns, the first one has started.
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
+            sender.send_reset(h2::Reason::CANCEL);
+            dropped += 1;
+            while server.count_heard("dropped") < dropped {
+                call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_stream_pauses_until_large_messages_are_received() {
+    let server = TestServer::open();
+    let received = || {
+        let is_one = |event: &&FrontEvent| matches!(event, FrontEvent::MessageReceived { .. });
+        server.events.lock().expect("not poisoned").iter().filter(is_one).count()
+    };
+    test_server::client(&server, async |client| {
+        let mut opened = client.clone().ready().await.expect("open");
+        let watch = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+        let (response, mut sender) = opened.send_request(watch, false).expect("sent");
+        // Larger than the stream's flow-control window.
+        let long = [&b"\0\0\x01\0\0"[..], &[7; 1 << 16]].concat();
+        sender.send_data(long.clone().into(), false).expect("open");
+        let mut body = response.await.expect("immediate headers").into_body();
+        let mut left = 2 * long.len() - body.data().await.expect("open").expect("no error").len();
+        let before = received();
+        sender.send_data(long.into(), false).expect("open");
+        call(&client, request(PUT), &[ECHOED]).await.expect("not blocked");
+        assert_eq!(received(), before + 1, "only the put");
+        while left > 0 {
+            let used = body.flow_control().used_capacity();
+            let _ = body.flow_control().release_capacity(used);
+            left -= body.data().await.expect("open").expect("no error").len();
+        }
+    });
+}
+
+#[test]
+fn a_slow_reader_blocks_only_its_own_stream() {
+    let server = TestServer::open();
+    test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let path = "/etcdserverpb.Maintenance/Snapshot";
+        let request = request(path).body(()).expect("a request");
+        let (response, mut sender) = client.send_request(request, false).expect("sent");
+        sender.send_data(ECHOED.into(), true).expect("open");
+        for _ in 0..20 {
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
+        }
+        let answer = test_server::answer(response).await.expect("all of it");
+        assert_eq!(answer.body.len(), 200 * 10_005);
+        assert_eq!(answer.end().0, "0");
+    });
+}
+
+/// Lease renewals are such frames. The server leaves them unread while the client is not reading
+/// responses.
+#[test]
+fn unread_responses_to_small_frames_block_only_their_own_stream() {
+    const FRAMES: usize = 40_000;
+    let server = TestServer::open();
+    test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let request = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+        let (response, mut sender) = client.send_request(request, false).expect("sent");
+        for _ in 0..FRAMES {
+            sender.send_data(ECHOED.into(), false).expect("open");
+        }
+        sender.send_data(Bytes::new(), true).expect("open");
+        for _ in 0..20 {
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
+        }
+        let answer = test_server::answer(response).await.expect("all of it");
+        assert_eq!(answer.body.len(), FRAMES * ECHOED.len());
+        assert_eq!(answer.end().0, "0");
+    });
+}
+
+#[test]
+fn a_chunked_response_is_one_message() {
+    let server = TestServer::open();
+    let path = "/etcdserverpb.Maintenance/HashKV";
+    let answer =
+        test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
+    let answer = answer.expect("all of it");
+    assert_eq!((answer.body.len(), answer.end().0.as_str()), (2_000_005, "0"));
+    assert_eq!(answer.body[..5], [&[0][..], &2_000_000_u32.to_be_bytes()].concat());
+}
+
+#[test]
+fn a_client_that_stalls_on_a_response_is_disconnected() {
+    let answer_timeout = Duration::from_millis(1);
+    let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
+    test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let other = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+        let _watch = client.send_request(other, false).expect("sent");
+        client = client.ready().await.expect("open");
+        let long = request("/etcdserverpb.Maintenance/HashKV").body(()).expect("a request");
+        let (response, mut sender) = client.send_request(long, false).expect("sent");
+        sender.send_data(ECHOED.into(), true).expect("open");
+        let mut body = response.await.expect("headers").into_body();
+        // The client never opens the flow-control window, so the server cannot send more.
+        while let Some(Ok(_)) = body.data().await {}
+        assert!(client.ready().await.is_err(), "the connection is closed");
+    });
+    wait(|| server.count_heard("dropped") == 1);
+}
+
+#[test]
+fn a_client_that_stalls_on_a_page_is_disconnected() {
+    let answer_timeout = Duration::from_millis(1);
+    let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
+    test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let page = http::Request::get("http://x/").body(()).expect("a request");
+        let (response, _) = client.send_request(page, true).expect("sent");
+        // The page is larger than the flow-control window.
+        let mut body = response.await.expect("headers").into_body();
+        while let Some(Ok(_)) = body.data().await {}
+        assert!(client.ready().await.is_err(), "the connection is closed");
+    });
+}
+
+#[test]
+fn a_client_that_stalls_over_http1_is_disconnected() {
+    let answer_timeout = Duration::from_millis(1);
+    let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
+    let mut stream = server.connect();
+    // More than the socket buffers can hold.
+    stream.write_all(&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2000)).expect("sent");
+    wait(|| server.open_connections() == 1);
+    wait(|| server.open_connections() == 0);
+}
+
+#[test]
+fn the_last_message_of_a_stream_uses_memory_until_it_was_sent() {
+    let server = TestServer::open();
+    // Larger than the flow-control window.
+    let message = [&[0][..], &100_000_u32.to_be_bytes(), &[7; 100_000]].concat();
+    test_server::client(&server, async |client| {
+        let mut opened = client.clone().ready().await.expect("open");
+        let request = request("/etcdserverpb.KV/RangeStream").body(()).expect("a request");
+        let (response, mut sender) = opened.send_request(request, false).expect("sent");
+        sender.send_data(message.clone().into(), true).expect("open");
+        for _ in 0..20 {
+            call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
+        }
+        assert_eq!(server.count_heard("sent"), 0);
+        let answer = test_server::answer(response).await.expect("all of it");
+        assert_eq!((&answer.body[..], answer.end().0.as_str()), (&message[..], "0"));
+        assert_eq!(server.count_heard("sent"), 1);
+    });
+}
+
+#[test]
+fn a_server_streaming_call_ignores_extra_requests() {
+    let server = TestServer::open();
+    let (path, requests) = ("/etcdserverpb.KV/RangeStream", ECHOED.repeat(2));
+    let answer = test_server::client(&server, async |client| {
+        call(&client, request(path), &[&requests]).await
+    });
+    let answer = answer.expect("a response");
+    assert_eq!((&answer.body[..], answer.end().0.as_str()), (ECHOED, "0"));
+}
+
+#[test]
+fn http_endpoints_have_etcds_statuses_and_headers() {
+    let server = TestServer::open();
+    let (status, head, body) = server.http1("GET", "/health?serializable=true", "");
+    assert_eq!(status, 503);
+    assert_eq!(body, "{\"health\":\"false\",\"reason\":\"serializable=true\"}");
+    assert!(head.contains("access-control-allow-origin: *"));
+    let (status, head, body) = server.http1("POST", "/health", "");
+    assert_eq!((status, body.as_str()), (405, "Method Not Allowed\n"));
+    assert!(head.contains("allow: get"));
+    let (status, head, body) = server.http1("GET", "/nothing", "");
+    assert_eq!((status, body.as_str()), (404, "404 page not found\n"));
+    assert!(head.contains("x-content-type-options: nosniff"));
+    let (status, head, body) = server.http1("POST", "/metrics", "");
+    assert_eq!((status, body.as_str()), (200, "up 1\n"));
+    assert!(head.contains("text/plain; version=0.0.4"));
+    let (status, head, body) = server.http1("OPTIONS", "/anything", "");
+    assert_eq!((status, body.as_str()), (200, ""));
+    assert!(head.contains("access-control-allow-methods: post, get, options, put, delete"));
+    assert_eq!(server.http1("GET", "/debug/vars", "").2, "{}\n");
+    assert_eq!(server.http1("POST", PUT, "").0, 404);
+}
+
+#[test]
+fn shutdown_closes_streams_drains_calls_and_aborts_stuck_ones() {
+    let limits = Limits { grace: Duration::from_millis(700), ..Limits::default() };
+    let server = TestServer::with(limits);
+    let idle = server.connect();
+    let cut = test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let open = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+        let (response, _sender) = client.send_request(open, false).expect("sent");
+        let mut watch = response.await.expect("headers").into_body();
+        let sent = |path| {
+            let request = request(path).body(()).expect("a request");
+            let mut client = client.clone();
+            let (response, mut body) = client.send_request(request, false).expect("sent");
+            body.send_data(ECHOED.into(), true).expect("open");
+            response
+        };
+        let slow = sent("/etcdserverpb.Maintenance/Status");
+        let stuck = sent("/etcdserverpb.KV/Compact");
+        call(&client, request(PUT), &[ECHOED]).await.expect("serving");
+        server.stop();
+        assert!(watch.data().await.is_none());
+        let trailers = watch.trailers().await.expect("no error").expect("some");
+        assert_eq!(trailers["grpc-message"], "etcdserver: server stopped");
+        server.heard.lock().expect("not poisoned").push("go on".into());
+        let answer = test_server::answer(slow).await.expect("an in-flight call may finish");
+        assert_eq!(answer.body, ECHOED);
+        stuck.await
+    });
+    assert!(cut.is_err(), "a stuck call is aborted after the grace period");
+    server.closed();
+    drop(idle);
+    assert!(std::net::TcpStream::connect(server.address).is_err());
+}
+
+#[test]
+fn the_core_lingers_for_a_lone_client() {
+    let server = TestServer::patient(Duration::from_secs(60));
+    let lingers = || server.count_heard("lingers");
+    test_server::client(&server, async |client| {
+        for calls in 1..=10 {
+            let answer = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
+            assert_eq!(answer.body, ECHOED);
+            wait(|| lingers() >= calls);
+        }
+    });
+    // Closing the socket interrupts the wait, which would otherwise take a minute.
+    wait(|| server.open_connections() == 0);
+    let mut stream = server.connect();
+    for _ in 0..10 {
+        let before = lingers();
+        stream.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
+        wait(|| lingers() > before);
+    }
+    drop(stream);
+    wait(|| server.open_connections() == 0);
+}
+
+#[test]
+fn a_linger_timeout_or_spurious_wakeup_is_harmless() {
+    for server in [TestServer::patient(Duration::ZERO), TestServer::credulous()] {
+        test_server::client(&server, async |client| {
+            for _ in 0..10 {
+                let answer = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
+                assert_eq!(answer.body, ECHOED);
+            }
+        });
+        wait(|| server.count_heard("lingers") >= 10);
+    }
+}
+
+#[test]
+fn the_core_does_not_linger_with_requests_pending() {
+    const REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
+    // More than hyper handles in one poll.
+    const REQUESTS: usize = 100;
+    let server = TestServer::patient(Duration::from_secs(60));
+    let mut stream = server.connect();
+    stream.write_all(&REQUEST.repeat(REQUESTS)).expect("sent");
+    let mut answers = Vec::new();
+    while answers.windows(9).filter(|bytes| bytes == b"HTTP/1.1 ").count() < REQUESTS {
+        let mut buffer = [0; 4096];
+        let count = stream.read(&mut buffer).expect("no wait in between");
+        answers.extend_from_slice(&buffer[..count]);
+    }
+}
+
+#[test]
+fn the_core_does_not_linger_with_other_connections_or_calls() {
+    let server = TestServer::patient(Duration::from_secs(60));
+    let lingers = || server.count_heard("lingers");
+    let idle = server.connect();
+    wait(|| server.open_connections() == 1);
+    test_server::client(&server, async |client| {
+        call(&client, request(PUT), &[ECHOED]).await.expect("a response");
+    });
+    assert_eq!(lingers(), 0, "another connection is open");
+    drop(idle);
+    wait(|| server.open_connections() == 0);
+    test_server::client(&server, async |mut client| {
+        let slow = request("/etcdserverpb.Maintenance/Status").body(()).expect("a request");
+        let (slow, mut body) = client.send_request(slow, false).expect("sent");
+        body.send_data(ECHOED.into(), true).expect("sent");
+        call(&client, request(PUT), &[ECHOED]).await.expect("a response");
+        server.heard.lock().expect("not poisoned").push("go on".into());
+        assert_eq!(test_server::answer(slow).await.expect("a response").body, ECHOED);
+    });
+    let heard = server.heard.lock().expect("not poisoned").clone();
+    let at = |what| heard.iter().position(|heard| heard.starts_with(what)).expect("heard");
+    let meanwhile = &heard[at("Status")..at("go on")];
+    assert!(!meanwhile.contains(&"lingers".into()), "a call is in flight: {meanwhile:?}");
+}
+
+#[test]
+fn connections_go_to_the_core_with_the_fewest() {
+    let limits = Limits { connections_max: 5, ..Limits::default() };
+    let (address, mut acceptor, incoming) = test_server::accept(None, 3, &limits);
+    let clients: Vec<_> =
+        (0..7).map(|_| std::net::TcpStream::connect(address).expect("listening")).collect();
+    wait(|| acceptor.open() == 5);
+    acceptor.stop();
+    let counts = incoming.iter().map(|core| {
+        let mut held = Vec::new();
+        while let Some(connection) = futures_lite::future::block_on(core.next()) {
+            held.push(connection);
+        }
+        held.len()
+    });
+    assert_eq!(counts.collect::<Vec<_>>(), [2, 2, 1]);
+    assert_eq!(acceptor.open(), 0);
+    drop(clients);
+}
+
+#[test]
+fn sequential_clients_get_the_same_core() {
+    let (address, acceptor, incoming) = test_server::accept(None, 2, &Limits::default());
+    let [first, second] = [0, 1].map(|core: usize| &incoming[core]);
+    let connect = || std::net::TcpStream::connect(address).expect("listening");
+    let next =
+        |core: &super::Incoming| futures_lite::future::block_on(core.next()).expect("a connection");
+    for _ in 0..3 {
+        let client = connect();
+        let served = next(first);
+        assert!(first.is_single() && !second.is_single());
+        drop((client, served));
+        assert_eq!(acceptor.open(), 0);
+    }
+    let clients = [connect(), connect()];
+    let served = [next(first), next(second)];
+    assert!(first.is_single() && second.is_single());
+    drop((clients, served));
+}

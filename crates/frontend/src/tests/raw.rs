@@ -1,0 +1,199 @@
+//! `/v3/kv/raw/KEY`, backed by a stub store with two keys.
+
+use bytes::Bytes;
+use cored_api::{LongResponse, Response};
+use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::KeyValue;
+use futures_lite::stream;
+use pb::compare::{CompareResult, TargetUnion};
+use pb::request_op::Request as Operation;
+use pb::response_op::Response as Outcome;
+use prost::Message as _;
+
+use super::test_server::{Heard, TestServer};
+
+const KEY: &str = "a//b \u{e9}";
+const PATH: &str = "/v3/kv/raw/a//b%20%C3%A9";
+const MOD_REVISION: i64 = 7;
+const LONG: usize = 100_000;
+
+fn header() -> Option<pb::ResponseHeader> {
+    Some(pb::ResponseHeader { revision: 9, ..Default::default() })
+}
+
+/// Serves a single-key range.
+pub(super) fn range(request: Bytes) -> Response {
+    let key = pb::RangeRequest::decode(request).expect("a range").key;
+    let value = match &key[..] {
+        b"long" => "v".repeat(LONG),
+        key if key == KEY.as_bytes() => "<b>".to_owned(),
+        _ => {
+            return whole(
+                pb::RangeResponse { header: header(), ..Default::default() }.encode_to_vec(),
+            );
+        }
+    };
+    let is_long = value.len() == LONG;
+    let (create_revision, version, lease) = (5, 2, 3);
+    let kv = KeyValue {
+        key,
+        value: value.into(),
+        create_revision,
+        mod_revision: MOD_REVISION,
+        version,
+        lease,
+    };
+    let head = pb::RangeResponse { header: header(), count: 1, ..Default::default() };
+    let row = pb::RangeResponse { kvs: vec![kv], ..Default::default() };
+    if !is_long {
+        return whole([head.encode_to_vec(), row.encode_to_vec()].concat());
+    }
+    let pieces = [head, row].map(|piece| Ok(Bytes::from(piece.encode_to_vec())));
+    Response::Long(LongResponse { len_bytes: 0, pieces: Box::pin(stream::iter(pieces)) })
+}
+
+fn whole(message: Vec<u8>) -> Response {
+    Bytes::from(message).into()
+}
+
+/// Serves a transaction that writes one key, and records its operation.
+pub(super) fn txn(request: Bytes, heard: &Heard) -> Response {
+    let txn = pb::TxnRequest::decode(request).expect("a transaction");
+    let exists = |key: &Bytes| *key == KEY;
+    let succeeded = txn.compare.iter().all(|compare| {
+        let (is_equal, exists) =
+            (compare.result == CompareResult::Equal as i32, exists(&compare.key));
+        match compare.target_union {
+            Some(TargetUnion::ModRevision(revision)) => {
+                is_equal && revision == if exists { MOD_REVISION } else { 0 }
+            }
+            Some(TargetUnion::Version(0)) => is_equal != exists,
+            _ => panic!("no other comparison is needed"),
+        }
+    });
+    let mut responses = Vec::new();
+    if succeeded {
+        let operation = txn.success.into_iter().next().and_then(|op| op.request).expect("one");
+        heard.lock().expect("not poisoned").push(format!("{operation:?}"));
+        let response = match operation {
+            Operation::RequestPut(_) => Outcome::ResponsePut(pb::PutResponse::default()),
+            Operation::RequestDeleteRange(delete) => {
+                let deleted = i64::from(exists(&delete.key));
+                Outcome::ResponseDeleteRange(pb::DeleteRangeResponse {
+                    deleted,
+                    ..Default::default()
+                })
+            }
+            other => panic!("{other:?} writes nothing"),
+        };
+        responses.push(pb::ResponseOp { response: Some(response) });
+    }
+    whole(pb::TxnResponse { header: header(), succeeded, responses }.encode_to_vec())
+}
+
+/// Sends a request with additional headers. Returns status, headers and body.
+fn ask(server: &TestServer, verb: &str, path: &str, headers: &str) -> (u16, String, String) {
+    let body = if verb == "PUT" { "Content-Length: 5\r\n\r\nhello" } else { "\r\n" };
+    let request =
+        format!("{verb} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}{body}");
+    let answer = server.raw(request.as_bytes());
+    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let status = head.split(' ').nth(1).expect("a status").parse().expect("a number");
+    (status, head.to_ascii_lowercase(), body.to_owned())
+}
+
+#[test]
+fn a_value_is_returned_with_its_revisions_and_security_headers() {
+    let server = TestServer::open();
+    let (status, head, body) = ask(&server, "GET", PATH, "");
+    assert_eq!((status, body.as_str()), (200, "<b>"));
+    for header in [
+        "content-type: application/octet-stream",
+        "content-length: 3",
+        "etag: \"7\"",
+        "kv-revision: 9",
+        "kv-create-revision: 5",
+        "kv-mod-revision: 7",
+        "kv-version: 2",
+        "kv-lease: 3",
+        "x-content-type-options: nosniff",
+        "content-security-policy: default-src 'none'; frame-ancestors 'none'; sandbox",
+        "cross-origin-resource-policy: same-origin",
+    ] {
+        assert!(head.contains(&format!("\r\n{header}")), "no {header} in {head}");
+    }
+    assert!(!head.contains("access-control"), "other sites must not read it: {head}");
+    let (status, head, body) = ask(&server, "HEAD", PATH, "");
+    assert_eq!((status, body.as_str()), (200, ""));
+    assert!(head.contains("content-length: 3"), "{head}");
+    let (status, head, body) = ask(&server, "GET", "/v3/kv/raw/long", "");
+    assert_eq!((status, body.len()), (200, LONG));
+    assert!(head.contains("content-length: 100000") && !head.contains("chunked"), "{head}");
+    let (status, _, body) = ask(&server, "GET", "/v3/kv/raw/other", "");
+    assert_eq!(
+        (status, body.as_str()),
+        (404, r#"{"code":5,"message":"etcdserver: key not found"}"#)
+    );
+    let (status, _, body) = ask(&server, "GET", &format!("{PATH}?revision=x"), "");
+    assert_eq!((status, body.as_str()), (400, r#"{"code":3,"message":"invalid revision: \"x\""}"#));
+}
+
+#[test]
+fn a_value_that_the_client_has_is_not_sent_again() {
+    let server = TestServer::open();
+    for (known, status) in
+        [("\"7\"", 304), ("W/\"7\"", 304), ("\"5\", \"7\"", 304), ("*", 304), ("\"6\"", 200)]
+    {
+        let headers = format!("If-None-Match: {known}\r\n");
+        assert_eq!(ask(&server, "GET", PATH, &headers).0, status, "{known}");
+    }
+}
+
+#[test]
+fn writes_honor_etag_preconditions() {
+    let server = TestServer::open();
+    let other = "/v3/kv/raw/other";
+    for (verb, path, headers, status) in [
+        ("PUT", PATH, "", 204),
+        ("PUT", PATH, "If-Match: \"7\"\r\n", 204),
+        ("PUT", PATH, "If-Match: 7\r\n", 204),
+        ("PUT", PATH, "If-Match: \"6\"\r\n", 412),
+        ("PUT", PATH, "If-Match: *\r\n", 204),
+        ("PUT", other, "If-Match: *\r\n", 412),
+        ("PUT", PATH, "If-None-Match: *\r\n", 412),
+        ("PUT", other, "If-None-Match: *\r\n", 204),
+        ("PUT", PATH, "If-None-Match: \"7\"\r\n", 400),
+        ("PUT", PATH, "If-Match: \"7\", \"8\"\r\n", 400),
+        ("DELETE", PATH, "If-Match: \"6\"\r\n", 412),
+        ("DELETE", PATH, "If-Match: \"7\"\r\n", 204),
+        ("DELETE", other, "", 404),
+        ("POST", PATH, "", 405),
+        ("OPTIONS", PATH, "", 405),
+    ] {
+        let (got, head, _) = ask(&server, verb, path, headers);
+        assert_eq!(got, status, "{verb} {path} {headers}");
+        assert!(!head.contains("access-control"), "{head}");
+    }
+    let before = server.count_heard("RequestPut");
+    let (status, head, _) = ask(&server, "PUT", &format!("{PATH}?lease=12"), "");
+    assert!(
+        status == 204 && head.contains("etag: \"9\"") && head.contains("kv-revision: 9"),
+        "{head}"
+    );
+    assert_eq!(server.count_heard("RequestPut"), before + 1);
+    let heard = server.heard.lock().expect("not poisoned").clone();
+    let last = heard.last().expect("the put");
+    assert!(last.contains("value: b\"hello\"") && last.contains("lease: 12"), "{last}");
+}
+
+#[test]
+fn cross_site_writes_are_rejected() {
+    let server = TestServer::open();
+    for headers in ["Origin: http://evil\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
+        for verb in ["PUT", "DELETE"] {
+            assert_eq!(ask(&server, verb, PATH, headers).0, 403, "{verb} {headers}");
+        }
+    }
+    assert_eq!(server.count_heard("Request"), 0);
+    assert_eq!(ask(&server, "PUT", PATH, "Origin: http://x\r\n").0, 204, "same origin");
+}

@@ -1,0 +1,365 @@
+//! A test server that runs the frontend on its own executor with a stub service, and clients for
+//! it.
+
+use std::cell::RefCell;
+use std::future::{pending, ready};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::RawFd;
+use std::rc::Rc;
+use std::sync::mpsc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use cored_api::pages::Page;
+use cored_api::status::{Code, Status};
+use cored_api::stream::{Requests, Responses};
+use cored_api::{Caller, LongResponse, Response};
+use cored_net::runtime;
+use cored_net::tls;
+use cored_proto::Method;
+use futures_lite::stream;
+use http::{HeaderMap, Request};
+
+use super::raw;
+use crate::{
+    Acceptor, Access, Calls, Config, FrontEvent, Incoming, Limits, Listener, Offer, Security, serve,
+};
+
+/// A log of the calls that the service received, and of other test events.
+pub(super) type Heard = Arc<Mutex<Vec<String>>>;
+
+/// A service that echoes requests. Some methods behave differently for specific tests.
+struct Echo {
+    heard: Heard,
+}
+
+/// Records that a call was dropped.
+struct Dropped(Heard);
+
+impl Drop for Dropped {
+    fn drop(&mut self) {
+        self.0.lock().expect("not poisoned").push("dropped".into());
+    }
+}
+
+impl Calls for Echo {
+    async fn unary(
+        self: Rc<Self>,
+        method: &'static Method,
+        caller: Caller,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        self.heard.lock().expect("not poisoned").push(format!("{} {caller:?}", method.name));
+        match method.name {
+            "DeleteRange" => Err(Status::fixed(Code::NotFound, "no such k\u{e9}y: 100%")),
+            "Compact" => {
+                let _dropped = Dropped(Arc::clone(&self.heard));
+                pending().await
+            }
+            "HashKV" => {
+                let held = caller.memory.hold(1, 0).await?;
+                let pieces = stream::unfold(0, move |n| {
+                    held.taken();
+                    ready((n < 200).then(|| (Ok::<_, Status>(Bytes::from(vec![7; 10_000])), n + 1)))
+                });
+                let pieces = Box::pin(pieces);
+                Ok(Response::Long(LongResponse { len_bytes: 2_000_000, pieces }))
+            }
+            "Range" => Ok(raw::range(request)),
+            "Txn" => Ok(raw::txn(request, &self.heard)),
+            "Status" => {
+                let told = |heard: &Heard| {
+                    heard.lock().expect("not poisoned").iter().any(|heard| heard == "go on")
+                };
+                while !told(&self.heard) {
+                    runtime::sleep(Duration::from_millis(1)).await;
+                }
+                Ok(request.into())
+            }
+            _ => Ok(request.into()),
+        }
+    }
+
+    async fn stream(
+        self: Rc<Self>,
+        method: &'static Method,
+        _caller: Caller,
+        mut requests: Requests,
+        responses: Responses,
+    ) {
+        let _dropped = Dropped(Arc::clone(&self.heard));
+        match method.name {
+            "Snapshot" => {
+                for _ in 0..200 {
+                    responses.push(Bytes::from(vec![7; 10_000]));
+                    if !responses.ready().await {
+                        return;
+                    }
+                }
+            }
+            "Observe" => responses.end(Err(Status::fixed(Code::Unavailable, "not now"))),
+            _ => {
+                while let Some(request) = requests.next().await {
+                    match request {
+                        Ok(message) => responses.push(message),
+                        Err(status) => return responses.end(Err(status)),
+                    }
+                }
+                if method.name == "RangeStream" {
+                    responses.emptied().await;
+                    self.heard.lock().expect("not poisoned").push("sent".into());
+                }
+            }
+        }
+    }
+
+    async fn page(self: Rc<Self>, path: String, query: String, _: Caller) -> Option<Page> {
+        let page = |status, body: String| {
+            Some(Page { status, content_type: "text/plain; charset=utf-8", body: body.into() })
+        };
+        match path.as_str() {
+            "/health" => page(503, format!("{{\"health\":\"false\",\"reason\":\"{query}\"}}")),
+            _ => None,
+        }
+    }
+}
+
+/// Accepts connections for `cores`, with TLS if `tls` is given.
+pub(super) fn accept(
+    tls: Option<tls::Server>,
+    cores: usize,
+    limits: &Limits,
+) -> (SocketAddr, Acceptor, Vec<Incoming>) {
+    let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = socket.local_addr().expect("bound");
+    let security = if tls.is_some() { Security::Tls } else { Security::Plain };
+    let listener = Listener::tcp(socket, Offer::All, security).expect("it listens");
+    let (acceptor, incoming) =
+        Acceptor::start(vec![listener], tls, cores, limits, false).expect("threads");
+    (address, acceptor, incoming)
+}
+
+/// Waits until a socket is readable; see [`Config::linger`].
+type Wait = Box<dyn Fn(RawFd) -> bool + Send>;
+
+/// A running test server.
+pub(super) struct TestServer {
+    pub(super) address: SocketAddr,
+    pub(super) heard: Heard,
+    pub(super) events: Arc<Mutex<Vec<FrontEvent>>>,
+    acceptor: RefCell<Option<Acceptor>>,
+    done: mpsc::Receiver<()>,
+}
+
+impl TestServer {
+    pub(super) fn open() -> TestServer {
+        TestServer::with(Limits::default())
+    }
+
+    pub(super) fn with(limits: Limits) -> TestServer {
+        TestServer::build(limits, None, None)
+    }
+
+    pub(super) fn secure(limits: Limits, tls: tls::Server) -> TestServer {
+        TestServer::build(limits, None, Some(tls))
+    }
+
+    /// A server that lingers up to `timeout` for a lone client's next request, and records each
+    /// wait.
+    pub(super) fn patient(timeout: Duration) -> TestServer {
+        TestServer::build(Limits::default(), Some(Box::new(move |fd| readable(fd, timeout))), None)
+    }
+
+    /// A server whose [`Config::linger`] always reports the socket as readable.
+    pub(super) fn credulous() -> TestServer {
+        TestServer::build(Limits::default(), Some(Box::new(|_| true)), None)
+    }
+
+    fn build(limits: Limits, wait: Option<Wait>, tls: Option<tls::Server>) -> TestServer {
+        let (address, acceptor, mut incoming) = accept(tls, 1, &limits);
+        let (heard, events) = (Heard::default(), Arc::new(Mutex::new(Vec::new())));
+        let (finished, done) = mpsc::channel();
+        let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
+        let of_linger = Arc::clone(&heard);
+        let incoming = incoming.remove(0);
+        std::thread::spawn(move || {
+            let served =
+                runtime::run(cored_net::testing::driver(), None, Duration::ZERO, async move {
+                    let config = Config {
+                        limits,
+                        access: Access::default(),
+                        metrics: Box::new(|| "up 1\n".into()),
+                        vars: Box::new(|| "{}\n".into()),
+                        on_event: Rc::new(move |event| {
+                            of_config.lock().expect("not poisoned").push(event)
+                        }),
+                        times: false,
+                        linger: Box::new(move |fd| {
+                            wait.as_ref().is_some_and(|wait| {
+                                of_linger.lock().expect("not poisoned").push("lingers".into());
+                                wait(fd)
+                            })
+                        }),
+                    };
+                    serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
+                });
+            served.expect("an executor");
+            finished.send(()).expect("the test waits");
+        });
+        TestServer { address, heard, events, acceptor: RefCell::new(Some(acceptor)), done }
+    }
+
+    pub(super) fn stop(&self) {
+        drop(self.acceptor.take());
+    }
+
+    pub(super) fn open_connections(&self) -> usize {
+        self.acceptor.borrow().as_ref().map_or(0, Acceptor::open)
+    }
+
+    /// Waits until [`serve`] has returned.
+    pub(super) fn closed(&self) {
+        self.done.recv_timeout(Duration::from_secs(60)).expect("`serve` returns");
+    }
+
+    pub(super) fn connect(&self) -> TcpStream {
+        let stream = TcpStream::connect(self.address).expect("the server listens");
+        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
+        stream
+    }
+
+    /// Sends bytes and reads until the server closes the connection.
+    pub(super) fn raw(&self, bytes: &[u8]) -> String {
+        let mut stream = self.connect();
+        stream.write_all(bytes).expect("sent");
+        let mut answer = Vec::new();
+        // The server may reset the connection after responding.
+        let _ = stream.read_to_end(&mut answer);
+        String::from_utf8_lossy(&answer).into_owned()
+    }
+
+    /// Sends an HTTP/1.1 request. Returns status, headers and body.
+    pub(super) fn http1(&self, verb: &str, path: &str, body: &str) -> (u16, String, String) {
+        self.http1_with("", verb, path, body)
+    }
+
+    /// Like [`TestServer::http1`], with extra headers, each terminated by CRLF.
+    pub(super) fn http1_with(
+        &self,
+        headers: &str,
+        verb: &str,
+        path: &str,
+        body: &str,
+    ) -> (u16, String, String) {
+        let answer = self.raw(
+            format!(
+                "{verb} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\
+                 Content-Length: {}\r\n\r\n{body}",
+                body.len()
+            )
+            .as_bytes(),
+        );
+        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let status = head.split(' ').nth(1).expect("a status").parse().expect("a number");
+        (status, head.to_ascii_lowercase(), body.to_owned())
+    }
+
+    /// Counts the recorded events that start with `what`.
+    pub(super) fn count_heard(&self, what: &str) -> usize {
+        let heard = self.heard.lock().expect("not poisoned");
+        heard.iter().filter(|heard| heard.starts_with(what)).count()
+    }
+}
+
+/// Blocks for up to `timeout` until `fd` is readable.
+fn readable(fd: RawFd, timeout: Duration) -> bool {
+    let mut poll_fd = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+    let timeout_ms = timeout.as_millis().try_into().expect("not that long");
+    // SAFETY: the kernel writes only into `poll_fd`.
+    unsafe { libc::poll(&raw mut poll_fd, 1, timeout_ms) == 1 }
+}
+
+/// Waits until another thread makes the condition true.
+pub(super) fn wait(condition: impl Fn() -> bool) {
+    let started = std::time::Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(60), "the condition never became true");
+        std::thread::yield_now();
+    }
+}
+
+/// The response to a gRPC call. The body includes the frame headers.
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub(super) status: u16,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+    pub(super) trailers: HeaderMap,
+}
+
+impl Answer {
+    /// The gRPC status code and message, from the trailers or the headers.
+    pub(super) fn end(&self) -> (String, String) {
+        let get = |name| {
+            let value = self.trailers.get(name).or_else(|| self.headers.get(name));
+            value.map_or("", |value| value.to_str().expect("ASCII")).to_owned()
+        };
+        (get("grpc-status"), get("grpc-message"))
+    }
+}
+
+pub(super) type Client = h2::client::SendRequest<Bytes>;
+
+/// Runs an HTTP/2 client on its own runtime.
+pub(super) fn client<T>(server: &TestServer, work: impl AsyncFnOnce(Client) -> T) -> T {
+    let address = server.address;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("a runtime").block_on(async move {
+        let stream = tokio::net::TcpStream::connect(address).await.expect("the server listens");
+        // Keep the stream window below the connection window, or an unread stream would block all
+        // others.
+        let mut settings = h2::client::Builder::new();
+        settings.initial_window_size(32 << 10).initial_connection_window_size(4 << 20);
+        let (client, connection) = settings.handshake(stream).await.expect("HTTP/2");
+        tokio::spawn(async move {
+            // Some tests make the connection fail.
+            let _ = connection.await;
+        });
+        work(client).await
+    })
+}
+
+pub(super) fn request(path: &str) -> http::request::Builder {
+    Request::post(format!("http://x{path}")).header("content-type", "application/grpc")
+}
+
+/// Makes a call, sending its body in the given chunks.
+pub(super) async fn call(
+    client: &Client,
+    request: http::request::Builder,
+    pieces: &[&[u8]],
+) -> Result<Answer, h2::Error> {
+    let mut client = client.clone().ready().await?;
+    let request = request.body(()).expect("a request");
+    let (response, mut sender) = client.send_request(request, pieces.is_empty())?;
+    for (at, piece) in pieces.iter().enumerate() {
+        // Sending fails if the server has already rejected the call.
+        let _ = sender.send_data(Bytes::copy_from_slice(piece), at + 1 == pieces.len());
+    }
+    answer(response).await
+}
+
+pub(super) async fn answer(response: h2::client::ResponseFuture) -> Result<Answer, h2::Error> {
+    let (head, mut body) = response.await?.into_parts();
+    let mut bytes = BytesMut::new();
+    while let Some(piece) = body.data().await {
+        let piece = piece?;
+        body.flow_control().release_capacity(piece.len())?;
+        bytes.extend_from_slice(&piece);
+    }
+    let trailers = body.trailers().await?.unwrap_or_default();
+    let (status, headers) = (head.status.as_u16(), head.headers);
+    Ok(Answer { status, headers, body: bytes.freeze(), trailers })
+}

@@ -1,0 +1,262 @@
+//! Counters and histograms. Each core writes only its own [`Core`], and [`page()`] sums them.
+//! Metrics shared with etcd use etcd's names, labels and buckets; all others are prefixed with
+//! `cored_`.
+//!
+//! **Invariant.** Metrics never influence what a member stores or returns. **It must not know**
+//! about the engine or the network: they report to it.
+//!
+//! [`hot`] and [`slow`] track the busiest keys and the slowest requests.
+
+mod clients;
+mod histogram;
+pub mod hot;
+pub mod page;
+mod peer;
+mod process;
+pub mod progress;
+pub mod slow;
+mod text;
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cored_proto::etcdserverpb::{AlarmMember, Member};
+use cored_proto::{CODE_NAMES, METHODS};
+
+pub use clients::Clients;
+pub use histogram::{Buckets, Histogram};
+pub use hot::Hot;
+pub use page::{Facts, page};
+pub use peer::Peer;
+pub use process::{Process, count_descriptors};
+pub use progress::Progress;
+pub use slow::Slow;
+
+/// A counter or gauge that one core writes and any thread may read.
+///
+/// Updates are a load and a store rather than an atomic read-modify-write. That is correct with a
+/// single writer, and as fast as a plain addition.
+#[derive(Debug, Default)]
+pub struct Number(AtomicU64);
+
+impl Number {
+    /// Adds to a counter.
+    pub fn add(&self, n: u64) {
+        self.0.store(self.0.load(Relaxed) + n, Relaxed);
+    }
+
+    /// Sets a gauge, or mirrors a counter kept elsewhere.
+    pub fn set(&self, n: u64) {
+        self.0.store(n, Relaxed);
+    }
+
+    /// Subtracts from a gauge.
+    pub fn sub(&self, n: u64) {
+        self.0.store(self.0.load(Relaxed).saturating_sub(n), Relaxed);
+    }
+
+    /// Updates a maximum, in nanoseconds.
+    pub fn raise(&self, to: Duration) {
+        let ns = u64::try_from(to.as_nanos()).unwrap_or(u64::MAX);
+        if ns > self.0.load(Relaxed) {
+            self.0.store(ns, Relaxed);
+        }
+    }
+
+    #[must_use]
+    pub fn get(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+}
+
+/// The `/livez` and `/readyz` checks as (endpoint, check), with etcd's names.
+pub const CHECKS: [(&str, &str); 6] = [
+    ("livez", "serializable_read"),
+    ("readyz", "data_corruption"),
+    ("readyz", "linearizable_read"),
+    ("readyz", "non_learner"),
+    ("readyz", "serializable_read"),
+    // cored only.
+    ("readyz", "disk_write"),
+];
+
+/// Result counts for a health check.
+#[derive(Debug, Default)]
+pub struct Checked {
+    pub success: Number,
+    pub error: Number,
+}
+
+/// Number of gRPC status codes.
+pub const CODES: usize = CODE_NAMES.len();
+
+/// Call metrics for one method.
+#[derive(Debug)]
+pub struct Calls {
+    pub started: Number,
+    /// Completed calls, by status code.
+    pub handled: [Number; CODES],
+    /// Messages from clients.
+    pub received: Number,
+    /// Messages to clients.
+    pub sent: Number,
+    /// Durations; only with `--metrics extensive`.
+    pub took: Histogram,
+    /// Latency from a unary request's arrival to its response, in buckets starting at 1 µs.
+    pub answered: Histogram,
+}
+
+impl Default for Calls {
+    fn default() -> Calls {
+        Calls {
+            started: Number::default(),
+            handled: Default::default(),
+            received: Number::default(),
+            sent: Number::default(),
+            took: Histogram::new(&histogram::GRPC),
+            answered: Histogram::new(&histogram::FINE),
+        }
+    }
+}
+
+/// Duration histograms for calls and other work.
+#[derive(Debug)]
+pub struct Durations {
+    /// Calls by method, in the order of [`METHODS`].
+    pub calls: Box<[Calls]>,
+    /// Time until a write is committed and applied, for a sample of writes.
+    pub commit: Histogram,
+    /// Durations of `Maintenance.Hash`.
+    pub hash: Histogram,
+    /// Durations of `Maintenance.HashKV`.
+    pub hash_kv: Histogram,
+    /// WAL sync durations, in etcd's buckets.
+    pub wal_fsync: Histogram,
+    /// Like `wal_fsync`, in buckets starting at 1 µs.
+    pub wal_fsync_fine: Histogram,
+}
+
+impl Default for Durations {
+    fn default() -> Durations {
+        Durations {
+            calls: METHODS.iter().map(|_| Calls::default()).collect(),
+            commit: Histogram::new(&histogram::DISK),
+            hash: Histogram::new(&histogram::HASH),
+            hash_kv: Histogram::new(&histogram::HASH),
+            wal_fsync: Histogram::new(&histogram::DISK),
+            wal_fsync_fine: Histogram::new(&histogram::FINE),
+        }
+    }
+}
+
+/// One core's metrics, aligned to avoid false sharing.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub struct Core {
+    pub durations: Durations,
+    pub client_received_bytes: Number,
+    pub client_sent_bytes: Number,
+    /// Excludes puts inside transactions.
+    pub puts: Number,
+    pub deletes: Number,
+    pub ranges: Number,
+    pub txns: Number,
+    pub leases_granted: Number,
+    /// Leases revoked by clients.
+    pub leases_revoked: Number,
+    pub leases_renewed: Number,
+    pub leases_expired: Number,
+    pub watch_streams: Number,
+    pub watchers: Number,
+    /// Watchers that are still catching up.
+    pub slow_watchers: Number,
+    /// Events sent to watchers.
+    pub events: Number,
+    /// Events waiting for their writes to commit.
+    pub pending_events: Number,
+    /// Requests by client version.
+    pub clients: Clients,
+    /// Results of `/health`.
+    pub health: Checked,
+    /// Results of the checks of `/livez` and `/readyz`, in the order of [`CHECKS`].
+    pub checks: [Checked; CHECKS.len()],
+    /// Live keys.
+    pub keys: Number,
+    /// The revision of the last compaction applied on this core; 0 before the first.
+    pub compacted: Number,
+    /// When that compaction was applied, in Unix seconds; 0 if before startup.
+    pub compacted_s: Number,
+    /// Versions removed by compaction.
+    pub collected: Number,
+    /// Bytes of all keys and values that were put.
+    pub put_bytes: Number,
+    /// Memory and checkpoint bytes of this core's part of the store.
+    pub allocated_bytes: Number,
+    /// Key and value bytes of that part, including garbage.
+    pub db_bytes: Number,
+    /// The part of `db_bytes` that is in use.
+    pub db_in_use_bytes: Number,
+    /// This core's connections to the other members.
+    pub peers: Mutex<Vec<Arc<Peer>>>,
+    /// Core 0 only: the alarms of all members.
+    pub alarms: Mutex<Vec<AlarmMember>>,
+    /// Core 0 only.
+    pub is_learner: Number,
+    /// Core 0 only.
+    pub is_disk_full: Number,
+    /// Entries committed in this core's lanes.
+    pub raft_committed: Number,
+    /// Entries applied in this core's lanes.
+    pub raft_applied: Number,
+    /// Leader heartbeats that were sent late.
+    pub late_heartbeats: Number,
+    /// Read index requests that the leader did not confirm.
+    pub read_indexes_failed: Number,
+    /// Read index requests that had to be resent.
+    pub read_indexes_slow: Number,
+    /// Client requests awaiting a response.
+    pub in_flight: Number,
+    /// Requests that failed for lack of a leader, a timeout or shutdown.
+    pub proposals_failed: Number,
+    pub wal_bytes: Number,
+    /// Write groups appended to the WAL.
+    pub wal_groups: Number,
+    /// How often a group had to wait for a new segment.
+    pub wal_segment_waits: Number,
+    /// When the oldest unfinished WAL write started, in milliseconds since startup; 0 if none.
+    pub wal_unfinished_since_ms: Number,
+    /// Turns of the drive loop.
+    pub turns: Number,
+    /// Turns longer than 100 ms.
+    pub slow_applies: Number,
+    /// Turns longer than a millisecond.
+    pub slow_turns: Number,
+    /// The longest turn, in nanoseconds.
+    pub turn_longest: Number,
+    /// How often the watchdog had to wake this core.
+    pub kicks: Number,
+    pub hot: Mutex<Hot>,
+    pub slow: Mutex<Slow>,
+    pub progress: Mutex<Progress>,
+}
+
+impl Core {
+    /// Records whether this member, `own_id`, is a learner.
+    pub fn note_members(&self, own_id: u64, members: &[Member]) {
+        let is_learner = members.iter().any(|member| member.id == own_id && member.is_learner);
+        self.is_learner.set(is_learner.into());
+    }
+}
+
+/// Age of the oldest unfinished WAL write in milliseconds, or 0 if none. `now_ms` is relative to
+/// startup.
+#[must_use]
+pub fn unfinished_write_ms(cores: &[Arc<Core>], now_ms: u64) -> u64 {
+    let since = cores.iter().map(|core| core.wal_unfinished_since_ms.get());
+    let oldest_ms = since.filter(|since_ms| *since_ms > 0).min();
+    oldest_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
+}
+
+#[cfg(test)]
+mod tests;

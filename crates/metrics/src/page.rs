@@ -1,0 +1,382 @@
+//! Renders `/metrics`, in alphabetical order as etcd does. Metrics shared with etcd get no extra
+//! labels, because dashboards match exact label sets.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+
+use cored_config::Features;
+use cored_proto::{CODE_NAMES, Kind, METHODS, Method};
+
+use super::histogram::Histogram;
+use super::process::Process;
+use super::text::{Text, Type};
+use super::{CHECKS, CODES, Calls, Checked, Core, Number, unfinished_write_ms};
+
+/// Values read at scrape time rather than counted by the cores.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    pub member_id: u64,
+    /// Milliseconds since startup.
+    pub now_ms: u64,
+    pub leader: Option<u64>,
+    pub leader_changes: u64,
+    pub revision: i64,
+    pub auth_revision: u64,
+    pub features: Features,
+    /// `--quota-backend-bytes`.
+    pub quota_bytes: i64,
+    /// Whether to include the durations of calls (`--metrics extensive`).
+    pub extensive: bool,
+    /// The I/O backends for sockets and for the WAL.
+    pub io: (&'static str, &'static str),
+    pub process: Process,
+}
+
+#[must_use]
+pub fn page(cores: &[Arc<Core>], facts: &Facts) -> String {
+    let mut page = Page { text: Text::default(), cores };
+    page.own(facts);
+    page.etcd(facts);
+    page.grpc(facts.extensive);
+    page.system(&facts.process);
+    page.text.finish()
+}
+
+pub(super) struct Page<'a> {
+    pub(super) text: Text,
+    pub(super) cores: &'a [Arc<Core>],
+}
+
+impl Page<'_> {
+    fn own(&mut self, facts: &Facts) {
+        let name = "cored_build_info";
+        self.text.family(name, Type::Gauge, "The release of cored, as a label.");
+        self.text.sample(name, &[("version", cored_config::VERSION)], 1.0);
+        let longest = self.cores.iter().map(|core| core.turn_longest.get()).max().unwrap_or(0);
+        self.counted("cored_core_kicks_total", "Times a core had to be woken.", |c| &c.kicks);
+        self.counted("cored_core_slow_turns_total", "Turns longer than 1 ms.", |c| &c.slow_turns);
+        self.gauge(
+            "cored_core_turn_longest_seconds",
+            "The longest turn of any core since startup.",
+            longest as f64 / 1e9,
+        );
+        self.counted("cored_core_turns_total", "Turns of the cores.", |c| &c.turns);
+        self.gauge("cored_cores", "Cores in use.", self.cores.len() as f64);
+        self.summed_gauge("cored_disk_full", "1 while the disk of this member is full.", |core| {
+            &core.is_disk_full
+        });
+        let (name, (sockets, logs)) = ("cored_io_info", facts.io);
+        self.text.family(name, Type::Gauge, "The I/O backends, as labels.");
+        self.text.sample(name, &[("logs", logs), ("sockets", sockets)], 1.0);
+        self.answered();
+        let name = "cored_requests_in_flight";
+        self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);
+        let name = "cored_store_allocated_bytes";
+        self.summed_gauge(name, "Memory and checkpoint of the store.", |c| &c.allocated_bytes);
+        self.histogram(
+            "cored_wal_commit_duration_seconds",
+            "Durable group writes, fine buckets.",
+            |core| &core.durations.wal_fsync_fine,
+        );
+        self.counted("cored_wal_groups_total", "Groups written to the logs.", |c| &c.wal_groups);
+        self.counted(
+            "cored_wal_segment_waits_total",
+            "Groups that waited for a new segment.",
+            |core| &core.wal_segment_waits,
+        );
+        self.gauge(
+            "cored_wal_unfinished_write_seconds",
+            "Age of the oldest unfinished WAL write.",
+            unfinished_write_ms(self.cores, facts.now_ms) as f64 / 1e3,
+        );
+    }
+
+    /// Omits methods that were never called, because each has many buckets.
+    fn answered(&mut self) {
+        let name = "cored_request_duration_seconds";
+        let help = "Latency of unary requests from arrival to response, fine buckets.";
+        self.text.family(name, Type::Histogram, help);
+        for (at, method) in METHODS.iter().enumerate() {
+            let parts = self.cores.iter().map(|core| &core.durations.calls[at].answered);
+            if let Some(summed) = Histogram::sum(parts)
+                && summed.counts.last().is_some_and(|count| *count > 0)
+            {
+                let labels = [("grpc_method", method.name), ("grpc_service", method.service)];
+                self.text.histogram(name, &labels, &summed);
+            }
+        }
+    }
+
+    fn etcd(&mut self, facts: &Facts) {
+        let name = "etcd_cluster_version";
+        self.text.family(name, Type::Gauge, "The cluster version, as a label.");
+        self.text.sample(name, &[("cluster_version", "3.7")], 1.0);
+        let name = "etcd_debugging_auth_revision";
+        self.gauge(name, "The revision of users and roles.", facts.auth_revision as f64);
+        self.counted("etcd_debugging_lease_granted_total", "Leases granted.", |c| {
+            &c.leases_granted
+        });
+        self.counted("etcd_debugging_lease_renewed_total", "Leases kept alive.", |c| {
+            &c.leases_renewed
+        });
+        // As in etcd, expired leases also count as revoked.
+        let of_core = |core: &Core| core.leases_revoked.get() + core.leases_expired.get();
+        let revoked: u64 = self.cores.iter().map(|core| of_core(core)).sum();
+        self.counter("etcd_debugging_lease_revoked_total", "Leases revoked.", revoked as f64);
+        let compacted = self.cores.iter().map(|core| core.compacted.get()).max().unwrap_or(0);
+        self.gauge(
+            "etcd_debugging_mvcc_compact_revision",
+            "The revision of the last compaction, -1 before any.",
+            if compacted > 0 { compacted as f64 } else { -1.0 },
+        );
+        self.gauge(
+            "etcd_debugging_mvcc_current_revision",
+            "The current revision.",
+            facts.revision as f64,
+        );
+        let name = "etcd_debugging_mvcc_db_compaction_keys_total";
+        self.counted(name, "Versions removed by compaction.", |c| &c.collected);
+        let compacted_s = self.cores.iter().map(|core| core.compacted_s.get()).max().unwrap_or(0);
+        self.gauge(
+            "etcd_debugging_mvcc_db_compaction_last",
+            "The time of the last compaction, 0 if there was none since startup.",
+            compacted_s as f64,
+        );
+        self.counted("etcd_debugging_mvcc_events_total", "Events sent.", |c| &c.events);
+        self.summed_gauge("etcd_debugging_mvcc_keys_total", "Keys.", |c| &c.keys);
+        let name = "etcd_debugging_mvcc_pending_events_total";
+        self.summed_gauge(name, "Events waiting to be sent.", |c| &c.pending_events);
+        let name = "etcd_debugging_mvcc_slow_watcher_total";
+        self.summed_gauge(name, "Watchers that are catching up.", |c| &c.slow_watchers);
+        let name = "etcd_debugging_mvcc_total_put_size_in_bytes";
+        self.summed_gauge(name, "Bytes of keys and values that were put.", |c| &c.put_bytes);
+        self.summed_gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams.", |c| {
+            &c.watch_streams
+        });
+        self.summed_gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", |c| &c.watchers);
+        let name = "etcd_debugging_server_alarms";
+        self.text.family(name, Type::Gauge, "1 for each active alarm, by member.");
+        for core in self.cores {
+            for alarm in &*core.alarms.lock().unwrap_or_else(PoisonError::into_inner) {
+                let (kind, member) =
+                    (alarm.alarm().as_str_name(), format!("{:x}", alarm.member_id));
+                self.text.sample(name, &[("alarm_type", kind), ("server_id", &member)], 1.0);
+            }
+        }
+        let name = "etcd_debugging_server_lease_expired_total";
+        self.counted(name, "Leases expired.", |c| &c.leases_expired);
+        self.disk();
+        self.network(facts.member_id);
+        self.server(facts);
+    }
+
+    fn disk(&mut self) {
+        self.histogram(
+            "etcd_disk_backend_commit_duration_seconds",
+            "Time until a write is committed and applied.",
+            |core| &core.durations.commit,
+        );
+        self.histogram(
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Durable group writes of the logs.",
+            |core| &core.durations.wal_fsync,
+        );
+        self.summed_gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the logs.", |c| {
+            &c.wal_bytes
+        });
+        let name = "etcd_mvcc_db_total_size_in_bytes";
+        self.summed_gauge(name, "Bytes of keys and values, including garbage.", |c| &c.db_bytes);
+        let name = "etcd_mvcc_db_total_size_in_use_in_bytes";
+        self.summed_gauge(name, "Bytes of the store in use.", |c| &c.db_in_use_bytes);
+        self.counted("etcd_mvcc_delete_total", "Deletes seen.", |core| &core.deletes);
+        self.histogram("etcd_mvcc_hash_duration_seconds", "Latency of Hash.", |c| {
+            &c.durations.hash
+        });
+        self.histogram("etcd_mvcc_hash_rev_duration_seconds", "Latency of HashKV.", |c| {
+            &c.durations.hash_kv
+        });
+        self.counted("etcd_mvcc_put_total", "Puts seen.", |core| &core.puts);
+        self.counted("etcd_mvcc_range_total", "Ranges seen.", |core| &core.ranges);
+        self.counted("etcd_mvcc_txn_total", "Transactions seen.", |core| &core.txns);
+    }
+
+    fn server(&mut self, facts: &Facts) {
+        let flag = |flag| f64::from(u8::from(flag));
+        let name = "etcd_server_client_requests_total";
+        self.text.family(name, Type::Counter, "Requests by client version.");
+        let mut clients = BTreeMap::new();
+        for (version, kind, count) in self.cores.iter().flat_map(|core| core.clients.each()) {
+            *clients.entry((version, kind)).or_insert(0) += count;
+        }
+        for ((version, kind), count) in clients {
+            let labels = [("client_api_version", version), ("type", kind)];
+            self.text.sample(name, &labels, count as f64);
+        }
+        let name = "etcd_server_feature_enabled";
+        self.text.family(name, Type::Gauge, "Whether a feature is on.");
+        for (feature, is_on) in facts.features.all() {
+            let labels = [("name", feature.name), ("stage", feature.stage)];
+            self.text.sample(name, &labels, flag(is_on));
+        }
+        self.gauge(
+            "etcd_server_has_leader",
+            "Whether there is a leader.",
+            flag(facts.leader.is_some()),
+        );
+        self.counted("etcd_server_health_failures", "Failures of /health.", |c| &c.health.error);
+        self.counted("etcd_server_health_success", "Successes of /health.", |c| &c.health.success);
+        self.checks();
+        let name = "etcd_server_heartbeat_send_failures_total";
+        self.counted(name, "Leader heartbeats that were sent late.", |c| &c.late_heartbeats);
+        let name = "etcd_server_id";
+        self.text.family(name, Type::Gauge, "The member ID, as a label.");
+        self.text.sample(name, &[("server_id", &format!("{:x}", facts.member_id))], 1.0);
+        let leads = flag(facts.leader == Some(facts.member_id));
+        self.gauge("etcd_server_is_leader", "Whether this member is the leader.", leads);
+        let name = "etcd_server_is_learner";
+        self.summed_gauge(name, "Whether this member is a learner.", |core| &core.is_learner);
+        let changes = facts.leader_changes as f64;
+        self.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", changes);
+        let name = "etcd_server_proposals_applied_total";
+        self.summed_gauge(name, "Entries applied, all lanes together.", |c| &c.raft_applied);
+        let name = "etcd_server_proposals_committed_total";
+        self.summed_gauge(name, "Entries committed, all lanes together.", |c| &c.raft_committed);
+        self.counted("etcd_server_proposals_failed_total", "Proposals that failed.", |c| {
+            &c.proposals_failed
+        });
+        let name = "etcd_server_proposals_pending";
+        self.summed_gauge(name, "Requests awaiting a response.", |c| &c.in_flight);
+        let quota = facts.quota_bytes as f64;
+        self.gauge("etcd_server_quota_backend_bytes", "The quota of the store.", quota);
+        let name = "etcd_server_read_indexes_failed_total";
+        self.counted(name, "Read index requests that failed.", |c| &c.read_indexes_failed);
+        self.counted("etcd_server_slow_apply_total", "Turns longer than 100 ms.", |c| {
+            &c.slow_applies
+        });
+        let name = "etcd_server_slow_read_indexes_total";
+        self.counted(name, "Read index requests that had to be resent.", |c| &c.read_indexes_slow);
+        let name = "etcd_server_version";
+        self.text.family(name, Type::Gauge, "The compatible version of etcd, as a label.");
+        self.text.sample(name, &[("server_version", cored_config::ETCD_VERSION)], 1.0);
+    }
+
+    /// Like etcd, omits results that never occurred.
+    fn checks(&mut self) {
+        let name = "etcd_server_healthchecks_total";
+        self.text.family(name, Type::Counter, "Checks of /livez and /readyz, by result.");
+        for (at, (kind, check)) in CHECKS.into_iter().enumerate() {
+            type Result = (&'static str, fn(&Checked) -> &Number);
+            let results: [Result; 2] =
+                [("error", |checked| &checked.error), ("success", |checked| &checked.success)];
+            for (status, number) in results {
+                let parts = self.cores.iter().map(|core| number(&core.checks[at]).get());
+                let count: u64 = parts.sum();
+                if count > 0 {
+                    let labels = [("name", check), ("status", status), ("type", kind)];
+                    self.text.sample(name, &labels, count as f64);
+                }
+            }
+        }
+    }
+
+    fn grpc(&mut self, extensive: bool) {
+        let mut order: Vec<usize> = (0..METHODS.len()).collect();
+        order.sort_by_key(|at| (METHODS[*at].name, METHODS[*at].service));
+        let mut codes: Vec<usize> = (0..CODES).collect();
+        codes.sort_by_key(|code| CODE_NAMES[*code]);
+        let name = "grpc_server_handled_total";
+        self.text.family(name, Type::Counter, "Completed calls, by status code.");
+        for code in codes {
+            for &at in &order {
+                let sum = self.calls(at, |calls| &calls.handled[code]);
+                let mut labels = vec![("grpc_code", CODE_NAMES[code])];
+                labels.extend(method_labels(&METHODS[at]));
+                self.text.sample(name, &labels, sum);
+            }
+        }
+        if extensive {
+            let name = "grpc_server_handling_seconds";
+            self.text.family(name, Type::Histogram, "Call durations.");
+            for &at in &order {
+                let parts = self.cores.iter().map(|core| &core.durations.calls[at].took);
+                if let Some(summed) = Histogram::sum(parts) {
+                    self.text.histogram(name, &method_labels(&METHODS[at]), &summed);
+                }
+            }
+        }
+        type Family = (&'static str, &'static str, fn(&Calls) -> &Number);
+        let families: [Family; 3] = [
+            ("grpc_server_msg_received_total", "Messages received.", |calls| &calls.received),
+            ("grpc_server_msg_sent_total", "Messages sent.", |calls| &calls.sent),
+            ("grpc_server_started_total", "Calls started.", |calls| &calls.started),
+        ];
+        for (name, help, number) in families {
+            self.text.family(name, Type::Counter, help);
+            for &at in &order {
+                let sum = self.calls(at, number);
+                self.text.sample(name, &method_labels(&METHODS[at]), sum);
+            }
+        }
+    }
+
+    fn system(&mut self, process: &Process) {
+        let (open, max) = (process.open_fds as f64, process.max_fds as f64);
+        self.gauge("os_fd_limit", "The file descriptor limit.", max);
+        self.gauge("os_fd_used", "Open descriptors.", open);
+        self.counter("process_cpu_seconds_total", "CPU time.", process.cpu_seconds);
+        self.gauge("process_max_fds", "The file descriptor limit.", max);
+        let (received, sent) = (process.received_bytes, process.transmitted_bytes);
+        let name = "process_network_receive_bytes_total";
+        self.counter(name, "Bytes received over the network.", received as f64);
+        let name = "process_network_transmit_bytes_total";
+        self.counter(name, "Bytes sent over the network.", sent as f64);
+        self.gauge("process_open_fds", "Open descriptors.", open);
+        let resident = process.resident_bytes as f64;
+        self.gauge("process_resident_memory_bytes", "Memory in use.", resident);
+        let started = process.start_time_seconds;
+        self.gauge("process_start_time_seconds", "Start time, in Unix seconds.", started);
+        let size = process.virtual_bytes as f64;
+        self.gauge("process_virtual_memory_bytes", "Address space.", size);
+    }
+
+    fn calls(&self, at: usize, number: impl Fn(&Calls) -> &Number) -> f64 {
+        self.cores.iter().map(|core| number(&core.durations.calls[at]).get()).sum::<u64>() as f64
+    }
+
+    pub(super) fn counted(&mut self, name: &str, help: &str, number: impl Fn(&Core) -> &Number) {
+        let sum: u64 = self.cores.iter().map(|core| number(core).get()).sum();
+        self.counter(name, help, sum as f64);
+    }
+
+    fn summed_gauge(&mut self, name: &str, help: &str, number: impl Fn(&Core) -> &Number) {
+        let sum: u64 = self.cores.iter().map(|core| number(core).get()).sum();
+        self.gauge(name, help, sum as f64);
+    }
+
+    fn histogram(&mut self, name: &str, help: &str, part: impl Fn(&Core) -> &Histogram) {
+        self.text.family(name, Type::Histogram, help);
+        if let Some(summed) = Histogram::sum(self.cores.iter().map(|core| part(core))) {
+            self.text.histogram(name, &[], &summed);
+        }
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: f64) {
+        self.text.family(name, Type::Counter, help);
+        self.text.sample(name, &[], value);
+    }
+
+    fn gauge(&mut self, name: &str, help: &str, value: f64) {
+        self.text.family(name, Type::Gauge, help);
+        self.text.sample(name, &[], value);
+    }
+}
+
+fn method_labels(method: &'static Method) -> [(&'static str, &'static str); 3] {
+    let kind = match method.kind {
+        Kind::Unary => "unary",
+        Kind::ServerStream => "server_stream",
+        Kind::ClientStream => "client_stream",
+        Kind::BidiStream => "bidi_stream",
+    };
+    [("grpc_method", method.name), ("grpc_service", method.service), ("grpc_type", kind)]
+}

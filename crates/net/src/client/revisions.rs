@@ -1,0 +1,328 @@
+//! Streams every change of a cored or etcd cluster, one complete revision at a time, in order and
+//! without gaps.
+//!
+//! This relies on two API guarantees. Every revision has at least one event, so a lost revision
+//! shows up as a skipped number. A watch response contains only complete revisions unless
+//! `fragment` is set, in which case the next response continues it.
+//!
+//! The source may be restored from an older backup while we are disconnected, and then reuse
+//! revision numbers for different changes. To detect this, a watch always starts at the last known
+//! revision and compares its events:
+//!
+//! ```text
+//! the caller has 7 ─▶ the source is at 7 or later ─▶ watch from 7 ─▶ 7 matches ─▶ 8, 9, …
+//! ```
+//!
+//! This also protects against compaction. Compacting at revision 8 removes only some of its events.
+//! A watch from 8 would silently start with the remaining ones, whereas a watch from 7 is rejected.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use cored_proto::etcdserverpb::watch_request::RequestUnion;
+use cored_proto::etcdserverpb::{
+    RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use cored_proto::mvccpb::Event;
+use futures_lite::future::or;
+use prost::Message as _;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::{Call as _, Client, Error as CallError, Stream};
+
+/// Delay before reopening a broken watch.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// How long to wait for a watch from revision 1 to be cancelled.
+const COMPACTED_WAIT: Duration = Duration::from_secs(1);
+
+/// The largest unfragmented response we accept. Fragments are only a fallback, because etcd takes
+/// quadratic time to build them: minutes for a deletion of about 100,000 keys.
+const UNFRAGMENTED_BYTES_MAX: usize = 512 << 20;
+
+/// As both key and range end, selects all keys. On its own, a key that is not expected to exist.
+pub const ALL: &[u8] = &[0];
+
+/// Why the next revision cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The source is unreachable or denied access. [`Revisions::next`] can be called again.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The source has compacted the next revision.
+    #[error(
+        "the source has compacted its history up to revision {compacted}; revision {next} is needed"
+    )]
+    Compacted { next: i64, compacted: i64 },
+    /// The source has lost revisions.
+    #[error(
+        "the source's latest revision is {newest}, but it had revision {last} before; was it restored?"
+    )]
+    WentBack { last: i64, newest: i64 },
+    /// The source has reused a revision number for different changes.
+    #[error(
+        "revision {revision} of the source differs from what was read before; was it restored?"
+    )]
+    Differs { revision: i64 },
+    /// The source's cluster ID has changed.
+    #[error("the source is cluster {found:x}, expected {expected:x}")]
+    OtherCluster { expected: u64, found: u64 },
+    /// A revision was skipped, which is a bug in the source.
+    #[error("the source sent revision {found}, expected {expected}")]
+    Gap { expected: i64, found: i64 },
+    #[error("the source cancelled the watch: {0}")]
+    Ended(String),
+}
+
+/// A revision that was already read, with checksums of its events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Known {
+    revision: i64,
+    /// Empty if only the revision number is known, in which case events are not compared.
+    events: Vec<u32>,
+}
+
+impl Known {
+    /// A revision known only by number, such as a backup's.
+    #[must_use]
+    pub fn number(revision: i64) -> Known {
+        Known { revision, events: Vec::new() }
+    }
+
+    #[must_use]
+    pub fn new(changes: &Changes) -> Known {
+        let events = changes.events.iter().map(checksum).collect();
+        Known { revision: changes.revision, events }
+    }
+
+    /// Whether `changes` matches this revision, allowing for events removed by compaction.
+    fn has(&self, changes: &Changes) -> bool {
+        let mut known = self.events.iter();
+        self.events.is_empty()
+            || changes.events.iter().map(checksum).all(|event| known.any(|known| *known == event))
+    }
+}
+
+fn checksum(event: &Event) -> u32 {
+    crc32c::crc32c(&event.encode_to_vec())
+}
+
+/// All changes in one revision.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Changes {
+    pub revision: i64,
+    /// In order, so an event's index is its sub-revision. A deletion carries only its key and
+    /// revision.
+    pub events: Vec<Event>,
+}
+
+/// What [`Revisions::next`] returns.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    /// The watch was opened or reopened. Changes up to `newest`, the source's latest revision at
+    /// that time, may be historical rather than live.
+    Opened {
+        newest: i64,
+    },
+    Changes(Changes),
+}
+
+/// Reads a source's revisions. Memory use is bounded by the largest revision or response.
+pub struct Revisions {
+    client: Rc<Client>,
+    cluster: Option<u64>,
+    /// The last revision returned.
+    last: Known,
+    stream: Option<Stream>,
+    /// Events received but not yet returned.
+    arrived: VecDeque<Event>,
+    /// Whether the last event in `arrived` completes its revision.
+    is_complete: bool,
+    /// Set while the watch uses fragments: the last revision before the oversized response.
+    fragments_after: Option<i64>,
+}
+
+impl Revisions {
+    /// Reads the revisions after `last`. The source must not have compacted beyond `last`.
+    #[must_use]
+    pub fn after(client: Rc<Client>, last: Known) -> Revisions {
+        let arrived = VecDeque::new();
+        Revisions {
+            client,
+            cluster: None,
+            last,
+            stream: None,
+            arrived,
+            is_complete: false,
+            fragments_after: None,
+        }
+    }
+
+    /// Requires the source to have this cluster ID. By default, the first ID seen is pinned.
+    #[must_use]
+    pub fn of_cluster(mut self, id: u64) -> Revisions {
+        self.cluster = Some(id);
+        self
+    }
+
+    /// Waits for the next revision, resuming the watch on another endpoint if the connection
+    /// breaks. Cancel safe. After [`Error::Call`], calling it again retries.
+    pub async fn next(&mut self) -> Result<Step, Error> {
+        loop {
+            while let Some(changes) = self.complete() {
+                let expected = self.last.revision + 1;
+                if changes.revision >= expected {
+                    if changes.revision > expected {
+                        return Err(Error::Gap { expected, found: changes.revision });
+                    }
+                    self.last = Known::new(&changes);
+                    return Ok(Step::Changes(changes));
+                }
+                if changes.revision != self.last.revision || !self.last.has(&changes) {
+                    return Err(Error::Differs { revision: changes.revision });
+                }
+            }
+            let is_past = |after: &mut i64| self.arrived.is_empty() && self.last.revision > *after;
+            if self.fragments_after.take_if(is_past).is_some() {
+                self.stream = None;
+            }
+            let Some(stream) = &mut self.stream else { return self.open().await };
+            let error = match stream.next::<WatchResponse>().await {
+                next if self.fragments_after.is_none() && is_too_large(&next) => {
+                    (self.stream, self.fragments_after) = (None, Some(self.last.revision));
+                    continue;
+                }
+                Ok(Some(response)) if response.canceled => {
+                    self.stream = None;
+                    return Err(match response.compact_revision {
+                        0 => Error::Ended(response.cancel_reason),
+                        compacted => Error::Compacted { next: self.last.revision + 1, compacted },
+                    });
+                }
+                Ok(Some(WatchResponse { events, .. }))
+                    if events.iter().any(|it| it.kv.is_none()) =>
+                {
+                    self.stream = None;
+                    return Err(Error::Ended("an event has no key".to_owned()));
+                }
+                Ok(Some(WatchResponse { events, fragment, .. })) => {
+                    if !events.is_empty() {
+                        self.is_complete = !fragment;
+                        self.arrived.extend(events);
+                    }
+                    continue;
+                }
+                Ok(None) => None,
+                Err(error) => Some(error),
+            };
+            self.stream = None;
+            self.arrived.clear();
+            if let Some(error) = error.filter(|error| !self.client.can_repeat(error, true)) {
+                return Err(error.into());
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Like [`Revisions::next`], but calls `tick` at `due` and then once per `every` while waiting.
+    /// The outer error is `tick`'s.
+    pub async fn next_ticking<E>(
+        &mut self,
+        (due, every): (&mut Instant, Duration),
+        mut tick: impl AsyncFnMut() -> Result<(), E>,
+    ) -> Result<Result<Step, Error>, E> {
+        let mut next = pin!(self.next());
+        loop {
+            let later = async {
+                sleep_until(*due).await;
+                None
+            };
+            match or(later, async { Some(next.as_mut().await) }).await {
+                Some(step) => return Ok(step),
+                None => tick().await?,
+            }
+            *due = Instant::now() + every;
+        }
+    }
+
+    /// Pops the first buffered revision if all its events have arrived.
+    fn complete(&mut self) -> Option<Changes> {
+        let revision = revision(self.arrived.front()?);
+        if !self.is_complete && revision == self.arrived.back().map_or(0, self::revision) {
+            return None;
+        }
+        let count = self.arrived.partition_point(|event| self::revision(event) <= revision);
+        Some(Changes { revision, events: self.arrived.drain(..count).collect() })
+    }
+
+    async fn open(&mut self) -> Result<Step, Error> {
+        let ResponseHeader { cluster_id, revision: newest, .. } = newest(&self.client).await?;
+        let expected = *self.cluster.get_or_insert(cluster_id);
+        if cluster_id != expected {
+            return Err(Error::OtherCluster { expected, found: cluster_id });
+        }
+        let last = self.last.revision;
+        if newest < last {
+            return Err(Error::WentBack { last, newest });
+        }
+        let mut stream = watch(&self.client, ALL, last, self.fragments_after.is_some()).await?;
+        if self.fragments_after.is_none() {
+            stream.accept(UNFRAGMENTED_BYTES_MAX);
+        }
+        self.stream = Some(stream);
+        Ok(Step::Opened { newest })
+    }
+}
+
+async fn watch(
+    client: &Client,
+    range_end: &'static [u8],
+    start_revision: i64,
+    fragment: bool,
+) -> Result<Stream, CallError> {
+    let mut stream = client.open(WatchRequest::PATH).await?;
+    let (key, range_end) = (ALL.into(), range_end.into());
+    let create = WatchCreateRequest { key, range_end, start_revision, fragment, ..<_>::default() };
+    let create = Some(RequestUnion::CreateRequest(create));
+    stream.send(&WatchRequest { request_union: create }, false);
+    Ok(stream)
+}
+
+/// Whether the watch failed because a response was too large for the source or for this client.
+fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
+    match next {
+        Err(CallError::TooLong { .. }) => true,
+        Err(CallError::Status { message, .. }) => message.contains("message larger than max"),
+        Ok(Some(response)) => response.cancel_reason == cored_store::watch::TOO_LARGE,
+        _ => false,
+    }
+}
+
+fn revision(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// Returns a cluster's latest revision and ID, using a linearizable read.
+pub async fn newest(client: &Client) -> Result<ResponseHeader, CallError> {
+    let request = RangeRequest { key: ALL.into(), count_only: true, ..<_>::default() };
+    Ok(client.call(&request).await?.header.unwrap_or_default())
+}
+
+/// Returns a cluster's compacted revision, or 0 if it was never compacted or is very slow to
+/// respond.
+pub async fn compacted(client: &Client) -> Result<i64, CallError> {
+    // The server immediately cancels a watch from a compacted revision, and reports the compacted
+    // revision.
+    let mut stream = watch(client, &[], 1, false).await?;
+    let ended = async {
+        while let Some(response) = stream.next::<WatchResponse>().await? {
+            if response.canceled {
+                return Ok(response.compact_revision);
+            }
+        }
+        Ok(0)
+    };
+    timeout(COMPACTED_WAIT, ended).await.unwrap_or(Ok(0))
+}

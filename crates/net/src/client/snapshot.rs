@@ -1,0 +1,79 @@
+//! Downloads a backup from a cored or etcd member. Its last 32 bytes are the SHA-256 of the rest.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+
+use cored_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use sha2::{Digest as _, Sha256};
+
+use super::{Call as _, Client};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// A bbolt file with etcd's buckets.
+    Etcd,
+    /// The checkpoint's on-disk format. Faster to send and restore, but only cored can read it.
+    Native,
+}
+
+/// Length of the trailing checksum.
+pub const SHA256_BYTES: usize = 32;
+
+/// The file is synced at this interval. A single sync at the end would stall every durable write on
+/// that disk for a second, including a member's.
+const SYNC_BYTES: u64 = 1 << 20;
+
+/// Why a download failed.
+#[derive(Debug)]
+pub enum Error {
+    /// The transfer failed.
+    Server(super::Error),
+    /// The file could not be written.
+    File(io::Error),
+    /// The checksum is missing or wrong.
+    Damaged(String),
+}
+
+/// Whether a file of this length ends with a checksum. Without one, the length is a multiple of
+/// 512.
+#[must_use]
+pub fn has_checksum(bytes: u64) -> bool {
+    bytes % 512 == SHA256_BYTES as u64
+}
+
+/// Writes a backup to `file` and verifies its checksum. Returns the server's storage version, which
+/// is empty for older servers. On error, `file` may hold a partial backup.
+///
+/// `format` is only a preference: etcd always sends its own format, and cored 0.2 its native one.
+pub async fn download(client: &Client, format: Format, mut file: &File) -> Result<String, Error> {
+    let mut stream = client.open(SnapshotRequest::PATH).await.map_err(Error::Server)?;
+    stream.send(&SnapshotRequest { cored_native: format == Format::Native }, true);
+    let (mut sum, mut tail, mut storage_version) = (Sha256::new(), Vec::new(), String::new());
+    let (mut bytes, mut synced_bytes) = (0, 0);
+    while let Some(SnapshotResponse { blob, version, .. }) =
+        stream.next().await.map_err(Error::Server)?
+    {
+        file.write_all(&blob).map_err(Error::File)?;
+        bytes += blob.len() as u64;
+        if bytes >= synced_bytes + SYNC_BYTES {
+            file.sync_data().map_err(Error::File)?;
+            synced_bytes = bytes;
+        }
+        // Hold back the last bytes, which may turn out to be the checksum.
+        tail.extend_from_slice(&blob);
+        let done = tail.len().saturating_sub(SHA256_BYTES);
+        sum.update(&tail[..done]);
+        tail.drain(..done);
+        if !version.is_empty() {
+            storage_version = version;
+        }
+    }
+    if !has_checksum(bytes) {
+        return Err(Error::Damaged(format!("sha256 checksum not found [bytes: {bytes}]")));
+    }
+    if sum.finalize()[..] != tail[..] {
+        let why = "the received data does not match its sha256 checksum";
+        return Err(Error::Damaged(why.into()));
+    }
+    Ok(storage_version)
+}

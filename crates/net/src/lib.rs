@@ -1,0 +1,15 @@
+//! Networking that the server and the tools share: executors, TLS, DNS, fair queuing, and a gRPC
+//! client.
+//!
+//! **Invariants.** Only [`runtime`] names glommio, so the code above it runs unchanged on io_uring
+//! and on epoll. TLS handshakes of the server run on their own threads, never on a core.
+//!
+//! **It must not know** about the engine or the data directory.
+
+pub mod client;
+pub mod dns;
+pub mod fair_queue;
+pub mod runtime;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod tls;

@@ -1,0 +1,236 @@
+//! A core's single-threaded executor, with timers, sockets and files.
+//!
+//! Two executors share one interface. [`Driver::Uring`] uses io_uring and is the default.
+//! [`Driver::Epoll`] is for machines where io_uring is forbidden, by a container's seccomp profile
+//! or by `kernel.io_uring_disabled`. The functions here use the calling task's executor.
+//!
+//! Tasks stay on their core. A `Waker` may be used from any thread.
+
+mod epoll;
+mod glommio;
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::future::Future;
+use std::io;
+use std::net::TcpStream;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::path::Path;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::BytesMut;
+
+pub use glommio::{MEMLOCK_BYTES, prepare};
+
+/// How an executor waits for sockets, timers and files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Driver {
+    Uring,
+    /// Files are read on helper threads.
+    Epoll,
+}
+
+thread_local! {
+    /// The driver of this thread's executor.
+    static DRIVER: Cell<Option<Driver>> = const { Cell::new(None) };
+}
+
+fn current() -> Driver {
+    DRIVER.get().expect("must be called by a task of an executor")
+}
+
+/// Runs `main` to completion on a new executor on this thread, then drops all other tasks. Pins the
+/// thread to `cpu`, if given. Fails if the operating system denies either.
+///
+/// An idle executor busy-polls for `spin` before it sleeps. [`Driver::Epoll`] ignores `spin`.
+pub fn run<F: Future>(
+    driver: Driver,
+    cpu: Option<usize>,
+    spin: Duration,
+    main: F,
+) -> io::Result<F::Output> {
+    DRIVER.set(Some(driver));
+    match driver {
+        Driver::Uring => glommio::run(cpu, spin, main),
+        Driver::Epoll => epoll::run(cpu, main),
+    }
+}
+
+/// Spawns a task. It runs after the tasks that are already runnable, never inside this call, so
+/// that responses that become ready together go out in one system call.
+pub fn spawn(task: impl Future<Output = ()> + 'static) {
+    match current() {
+        Driver::Uring => glommio::spawn(task),
+        Driver::Epoll => epoll::spawn(task),
+    }
+}
+
+/// Yields so that the executor polls its sockets, timers and files. A task that is always busy must
+/// call this regularly, because an executor may poll only when no task is runnable.
+pub async fn pause() {
+    match current() {
+        Driver::Uring => glommio::pause().await,
+        Driver::Epoll => epoll::pause().await,
+    }
+}
+
+/// Completes after `duration`, possibly a few milliseconds late.
+pub async fn sleep(duration: Duration) {
+    match current() {
+        Driver::Uring => glommio::sleep(duration).await,
+        Driver::Epoll => epoll::sleep(duration).await,
+    }
+}
+
+/// A one-shot timer that can be reset at any time.
+pub struct Timer(TimerOf);
+
+enum TimerOf {
+    Uring(glommio::Timer),
+    Epoll(epoll::Timer),
+}
+
+impl Timer {
+    /// Returns a timer that is not set.
+    #[expect(clippy::new_without_default, reason = "it needs an executor")]
+    pub fn new() -> Timer {
+        Timer(match current() {
+            Driver::Uring => TimerOf::Uring(glommio::Timer::new()),
+            Driver::Epoll => TimerOf::Epoll(epoll::Timer::new()),
+        })
+    }
+
+    /// Wakes `cx` after `wait`, and no sooner than a millisecond. Replaces any earlier deadline.
+    pub fn set(&mut self, wait: Duration, cx: &mut Context<'_>) {
+        match &mut self.0 {
+            TimerOf::Uring(timer) => timer.set(wait, cx),
+            TimerOf::Epoll(timer) => timer.set(wait, cx),
+        }
+    }
+}
+
+/// A connected socket. One task may read and one may write at a time.
+pub struct Stream(StreamOf);
+
+enum StreamOf {
+    Uring(glommio::Stream),
+    Epoll(epoll::Stream),
+}
+
+impl Stream {
+    /// Registers a connected socket with the executor.
+    pub fn new(stream: TcpStream) -> io::Result<Stream> {
+        Ok(Stream(match current() {
+            Driver::Uring => StreamOf::Uring(glommio::Stream::new(stream)),
+            Driver::Epoll => StreamOf::Epoll(epoll::Stream::new(stream)?),
+        }))
+    }
+
+    /// Reads available bytes into `buffer`. 0 means that the peer has closed its side.
+    pub fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.0 {
+            StreamOf::Uring(stream) => stream.poll_read(cx, buffer),
+            StreamOf::Epoll(stream) => stream.poll_read(cx, buffer),
+        }
+    }
+
+    /// Writes as many of `bytes` as the socket accepts now, and returns how many.
+    pub fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match &mut self.0 {
+            StreamOf::Uring(stream) => stream.poll_write(cx, bytes),
+            StreamOf::Epoll(stream) => stream.poll_write(cx, bytes),
+        }
+    }
+
+    /// Shuts down the sending side.
+    pub fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.0 {
+            StreamOf::Uring(stream) => stream.poll_close(cx),
+            StreamOf::Epoll(stream) => stream.poll_close(cx),
+        }
+    }
+}
+
+impl AsRawFd for Stream {
+    fn as_raw_fd(&self) -> RawFd {
+        match &self.0 {
+            StreamOf::Uring(stream) => stream.as_raw_fd(),
+            StreamOf::Epoll(stream) => stream.as_raw_fd(),
+        }
+    }
+}
+
+/// An eventfd that wakes a task. Events between polls are coalesced.
+pub struct EventFd(EventFdOf);
+
+enum EventFdOf {
+    Uring(glommio::EventFd),
+    Epoll(epoll::EventFd),
+}
+
+impl EventFd {
+    /// Watches a duplicate of `fd`, which must be blocking and have no other reader. Panics if the
+    /// process is out of file descriptors.
+    pub fn new(fd: RawFd) -> EventFd {
+        // SAFETY: the call takes no pointers, and a bad descriptor only yields an error.
+        let own = unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 0) };
+        assert!(own >= 0, "duplicate an eventfd: {}", io::Error::last_os_error());
+        // SAFETY: the descriptor is new, so nothing else closes it.
+        let own = unsafe { OwnedFd::from_raw_fd(own) };
+        EventFd(match current() {
+            Driver::Uring => EventFdOf::Uring(glommio::EventFd::new(own)),
+            Driver::Epoll => EventFdOf::Epoll(epoll::EventFd::new(own)),
+        })
+    }
+
+    /// Ready if there was an event since the last time it was ready. Otherwise the next event wakes
+    /// the task.
+    pub fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match &mut self.0 {
+            EventFdOf::Uring(event) => event.poll_event(cx),
+            EventFdOf::Epoll(event) => event.poll_event(cx),
+        }
+    }
+}
+
+/// A file that is read without blocking the other tasks of the core.
+pub struct File(FileOf);
+
+enum FileOf {
+    Uring(glommio::File),
+    Epoll(epoll::File),
+}
+
+impl File {
+    /// Opens a file for reading.
+    pub async fn open(path: &Path) -> io::Result<File> {
+        Ok(File(match current() {
+            Driver::Uring => FileOf::Uring(glommio::File::open(path).await?),
+            Driver::Epoll => FileOf::Epoll(epoll::File::open(path)?),
+        }))
+    }
+
+    /// Reads exactly `len` bytes at `offset`, or fails with [`io::ErrorKind::UnexpectedEof`].
+    pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<BytesMut> {
+        match &self.0 {
+            FileOf::Uring(file) => file.read_at(offset, len).await,
+            FileOf::Epoll(file) => file.read_at(offset, len).await,
+        }
+    }
+}
+
+impl AsRawFd for File {
+    fn as_raw_fd(&self) -> RawFd {
+        match &self.0 {
+            FileOf::Uring(file) => file.as_raw_fd(),
+            FileOf::Epoll(file) => file.as_raw_fd(),
+        }
+    }
+}

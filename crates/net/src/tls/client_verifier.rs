@@ -1,0 +1,83 @@
+//! Verifies client certificates. A certificate must be signed by a trusted CA, currently valid, not
+//! revoked, and have an allowed name.
+
+use std::collections::HashSet;
+
+use cored_config::tls::{Allowed, Tls};
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+
+use super::certificate::Certificate;
+use super::chain::{Purpose, Roots};
+use super::{Error, files, names, provider};
+
+#[derive(Debug)]
+pub(super) struct ClientVerifier {
+    roots: Roots,
+    algorithms: WebPkiSupportedAlgorithms,
+    /// Revoked serial numbers. As in etcd, the issuer is not compared.
+    revoked: HashSet<Vec<u8>>,
+    allowed: Allowed,
+}
+
+impl ClientVerifier {
+    /// Returns `None` if client certificates are not required.
+    pub(super) fn load(tls: &Tls) -> Result<Option<ClientVerifier>, Error> {
+        if !tls.demands_certificate() {
+            return Ok(None);
+        }
+        Ok(Some(ClientVerifier {
+            roots: files::authorities(tls.trusted_ca_file.as_deref())?,
+            algorithms: provider(tls).signature_verification_algorithms,
+            revoked: tls.crl_file.as_deref().map(files::revoked).transpose()?.unwrap_or_default(),
+            allowed: tls.allowed.clone(),
+        }))
+    }
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.roots.subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        let (leaf, others) =
+            (Certificate::parse(end_entity)?, Certificate::parse_all(intermediates)?);
+        self.roots.verify(&leaf, &others, Purpose::Client, now, &self.algorithms)?;
+        if others.iter().chain([&leaf]).any(|it| self.revoked.contains(it.x509.raw_serial())) {
+            return Err(CertificateError::Revoked.into());
+        }
+        names::check_allowed(&leaf, &self.allowed)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Certificate::parse(certificate)?.verify_tls12(message, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Certificate::parse(certificate)?.verify_tls13(message, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,122 @@
+//! Reads certificates, keys and revocation lists from files.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use cored_config::tls::Pair;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SigningKey};
+use x509_parser::prelude::FromDer as _;
+use x509_parser::revocation_list::CertificateRevocationList;
+
+use super::Error;
+use super::certificate::Certificate;
+use super::chain::Roots;
+
+/// Detects changes to a file: mtime (seconds and nanoseconds), size and inode. `None` if the file
+/// does not exist.
+pub(super) type Stamp = Option<(i64, i64, u64, u64)>;
+
+pub(super) fn stamp(path: &Path) -> Stamp {
+    let found = fs::metadata(path).ok()?;
+    Some((found.mtime(), found.mtime_nsec(), found.size(), found.ino()))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, Error> {
+    fs::read(path).map_err(|source| Error::Open { path: path.to_owned(), source })
+}
+
+fn wrong(path: &Path, why: impl ToString) -> Error {
+    Error::File { path: path.to_owned(), why: why.to_string() }
+}
+
+/// Reads a certificate chain and its private key.
+pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
+    let Pair { cert_file, key_file } = pair;
+    let chain = certificates(cert_file, &read(cert_file)?)?;
+    let public = Certificate::parse(&chain[0]).and_then(|leaf| leaf.key());
+    let public = public.map_err(|error| wrong(cert_file, format!("x509: {error}")))?;
+    let key = private_key(key_file, provider)?;
+    if key.public_key().is_some_and(|own| own != public) {
+        return Err(wrong(key_file, "tls: private key does not match public key"));
+    }
+    Ok(CertifiedKey::new(chain, key))
+}
+
+/// Reads the first private key. As in Go, its label may be anything that ends in `PRIVATE KEY`
+/// (Talos writes `ED25519 PRIVATE KEY`), and does not determine the format: PKCS #8, PKCS #1 or SEC
+/// 1.
+fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, Error> {
+    let bytes = read(path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines = text.lines().map(|line| match line.trim_end().strip_suffix(" PRIVATE KEY-----") {
+        Some(start) if start.starts_with("-----BEGIN") => "-----BEGIN PRIVATE KEY-----",
+        Some(start) if start.starts_with("-----END") => "-----END PRIVATE KEY-----",
+        _ => line,
+    });
+    let key = PrivateKeyDer::from_pem_slice(lines.collect::<Vec<_>>().join("\n").as_bytes())
+        .map_err(|_| wrong(path, "tls: failed to find any PEM data in key input"))?;
+    let der = || key.secret_der().to_vec();
+    let load = |key| provider.key_provider.load_private_key(key);
+    load(PrivateKeyDer::Pkcs8(der().into()))
+        .or_else(|_| load(PrivateKeyDer::Pkcs1(der().into())))
+        .or_else(|_| load(PrivateKeyDer::Sec1(der().into())))
+        .map_err(|error| wrong(path, format!("tls: failed to parse private key: {error}")))
+}
+
+fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
+        .collect::<Result<_, _>>()
+        .map_err(|error| wrong(path, error))?;
+    match found.is_empty() {
+        true => Err(wrong(path, "tls: failed to find any PEM data in certificate input")),
+        false => Ok(found),
+    }
+}
+
+/// Loads the trusted CAs from `path`, or from the system trust store.
+pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
+    let mut roots = Roots::default();
+    match path {
+        Some(path) => {
+            // etcd ignores the labels in this file. OpenSSL writes these two.
+            let pem = String::from_utf8_lossy(&read(path)?)
+                .replace(" TRUSTED CERTIFICATE-----", " CERTIFICATE-----")
+                .replace(" X509 CERTIFICATE-----", " CERTIFICATE-----");
+            for certificate in certificates(path, pem.as_bytes())? {
+                roots.add(certificate).map_err(|error| wrong(path, format!("x509: {error}")))?;
+            }
+        }
+        None => {
+            for certificate in rustls_native_certs::load_native_certs().certs {
+                // As in Go, skip malformed system certificates.
+                let _ = roots.add(certificate);
+            }
+        }
+    }
+    Ok(roots)
+}
+
+/// Reads the revoked serial numbers from one CRL in DER, or any number in PEM.
+pub(super) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
+    let bytes = read(path)?;
+    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
+        .collect::<Result<_, _>>()
+        .map_err(|error| wrong(path, error))?;
+    if lists.is_empty() {
+        lists.push(bytes.into());
+    }
+    let mut serials = HashSet::new();
+    for list in &lists {
+        let (_, list) = CertificateRevocationList::from_der(list)
+            .map_err(|error| wrong(path, format!("x509: malformed crl: {error}")))?;
+        let revoked = list.iter_revoked_certificates();
+        serials.extend(revoked.map(|certificate| certificate.raw_serial().to_vec()));
+    }
+    Ok(serials)
+}

@@ -1,0 +1,226 @@
+//! Certificate names: the hosts a certificate is valid for, and CA name constraints. Follows Go's
+//! `crypto/x509`, so the common name never counts as a host.
+
+use std::fmt;
+use std::net::{IpAddr, ToSocketAddrs as _};
+
+use cored_config::tls::Allowed;
+use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
+
+use super::certificate::Certificate;
+
+/// A subject alternative name, or a constraint on such names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Name<'a> {
+    Dns(&'a str),
+    /// 4 or 16 bytes. In a constraint, a mask of the same length follows.
+    Ip(&'a [u8]),
+    Email(&'a str),
+    Uri(&'a str),
+}
+
+impl<'a> Name<'a> {
+    /// `None` for the kinds that Go ignores.
+    pub(super) fn of(name: &GeneralName<'a>) -> Option<Name<'a>> {
+        match *name {
+            GeneralName::DNSName(name) => Some(Name::Dns(name)),
+            GeneralName::IPAddress(octets) => Some(Name::Ip(octets)),
+            GeneralName::RFC822Name(address) => Some(Name::Email(address)),
+            GeneralName::URI(uri) => Some(Name::Uri(uri)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_well_formed(&self) -> bool {
+        match self {
+            Name::Dns(text) | Name::Email(text) | Name::Uri(text) => text.is_ascii(),
+            Name::Ip(_) => self.address().is_some(),
+        }
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        let Name::Ip(octets) = *self else { return None };
+        let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+        v4.or(<[u8; 16]>::try_from(octets).map(IpAddr::from)).ok().map(|it| it.to_canonical())
+    }
+
+    /// The domain that constraints apply to, if there is a valid one.
+    fn domain(&self) -> Option<&'a str> {
+        let domain = match *self {
+            Name::Dns(name) => name,
+            Name::Email(address) => address.rsplit_once('@')?.1,
+            Name::Uri(uri) => {
+                let authority = uri.split_once(':')?.1.strip_prefix("//")?;
+                let host = authority.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+                let host = host.split(':').next()?;
+                let is_address = host.starts_with('[') || host.parse::<IpAddr>().is_ok();
+                (!host.is_empty() && !is_address && !host.contains('%')).then_some(host)?
+            }
+            Name::Ip(_) => return None,
+        };
+        is_domain(domain).then_some(domain)
+    }
+}
+
+impl fmt::Display for Name<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self, self.address()) {
+            (Name::Dns(text) | Name::Email(text) | Name::Uri(text), _) => {
+                text.escape_debug().fmt(out)
+            }
+            (Name::Ip(_), Some(address)) => address.fmt(out),
+            (Name::Ip(octets), None) => write!(out, "{octets:?}"),
+        }
+    }
+}
+
+/// Whether a certificate is valid for a host name or an IP address.
+pub(super) fn is_for_host(certificate: &Certificate<'_>, host: &str) -> bool {
+    let mut names = certificate.names.iter();
+    if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return names.any(|name| name.address() == Some(address.to_canonical()));
+    }
+    let relative = host.strip_suffix('.').unwrap_or(host);
+    let parent = relative.split_once('.').map(|(_, parent)| parent);
+    names.any(|name| match *name {
+        Name::Dns("" | ".") => false,
+        Name::Dns(name) if name.eq_ignore_ascii_case(host) => true,
+        Name::Dns(name) if is_host_name(relative) => match name.strip_prefix("*.") {
+            Some(domain) => parent.is_some_and(|parent| parent.eq_ignore_ascii_case(domain)),
+            None => name.eq_ignore_ascii_case(relative),
+        },
+        _ => false,
+    })
+}
+
+/// Checks `--peer-cert-allowed-cn` and `--…-allowed-hostname`.
+pub(super) fn check_allowed(
+    certificate: &Certificate<'_>,
+    allowed: &Allowed,
+) -> Result<(), rustls::Error> {
+    let is_allowed = match allowed {
+        Allowed::All => true,
+        Allowed::CommonNames(names) => {
+            certificate.common_name().is_some_and(|it| names.contains(&it))
+        }
+        Allowed::Hostnames(hosts) => hosts.iter().any(|host| is_for_host(certificate, host)),
+    };
+    match is_allowed {
+        true => Ok(()),
+        false => Err(rustls::Error::General("client certificate authentication failed".into())),
+    }
+}
+
+/// Whether a certificate lists `address`, or a host name that resolves to it. A certificate without
+/// names matches any address. May send DNS queries.
+pub(super) fn is_for_address(certificate: &Certificate<'_>, address: IpAddr) -> bool {
+    let hosts = certificate.names.iter().filter_map(|name| match name {
+        Name::Dns(host) => Some(*host),
+        _ => None,
+    });
+    let hosts: Vec<&str> = hosts.collect();
+    let addresses: Vec<IpAddr> = certificate.names.iter().filter_map(Name::address).collect();
+    if addresses.is_empty() && hosts.is_empty() || addresses.contains(&address) {
+        return true;
+    }
+    let has_address = |host: &&str| {
+        !host.starts_with("*.")
+            && (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == address))
+    };
+    // Matching a wildcard requires a reverse lookup of the address.
+    let suffixes = hosts.iter().filter(|host| host.starts_with("*.")).map(|host| &host[1..]);
+    let suffixes: Vec<&str> = suffixes.collect();
+    let fits = |own: String| suffixes.iter().any(|suffix| own.ends_with(suffix));
+    hosts.iter().any(has_address)
+        || !suffixes.is_empty() && dns_lookup::lookup_addr(&address).is_ok_and(fits)
+}
+
+/// The name constraints of a CA (RFC 5280, 4.2.1.10).
+#[derive(Debug)]
+pub(super) struct Constraints<'a> {
+    permitted: Vec<Name<'a>>,
+    excluded: Vec<Name<'a>>,
+    /// False if it also constrains name types that Go ignores, in which case the extension must not
+    /// be critical.
+    pub(super) is_complete: bool,
+}
+
+impl<'a> Constraints<'a> {
+    /// `None` if the extension is empty or malformed.
+    pub(super) fn of(extension: &NameConstraints<'a>) -> Option<Constraints<'a>> {
+        let lists = [&extension.permitted_subtrees, &extension.excluded_subtrees];
+        let lists = lists.map(|list| list.as_deref().unwrap_or_default());
+        let known = |list: &[GeneralSubtree<'a>]| -> Vec<Name<'a>> {
+            list.iter().filter_map(|subtree| Name::of(&subtree.base)).collect()
+        };
+        let [permitted, excluded] = lists.map(known);
+        let is_valid = |constraint: &Name<'_>| match *constraint {
+            Name::Ip(range) => matches!(range.len(), 8 | 32),
+            Name::Email(address) if address.contains('@') => constraint.domain().is_some(),
+            Name::Dns(domain) | Name::Email(domain) | Name::Uri(domain) => {
+                domain != "." && is_domain(domain.strip_prefix('.').unwrap_or(domain))
+            }
+        };
+        let count = lists[0].len() + lists[1].len();
+        let is_complete = permitted.len() + excluded.len() == count;
+        (count > 0 && permitted.iter().chain(&excluded).all(is_valid)).then_some(Constraints {
+            permitted,
+            excluded,
+            is_complete,
+        })
+    }
+
+    /// Whether a certificate below the CA may have this name.
+    pub(super) fn permit(&self, name: &Name<'_>) -> bool {
+        if !matches!(name, Name::Ip(_)) && name.domain().is_none() {
+            return false;
+        }
+        let is_same_kind =
+            |it: &&Name<'_>| std::mem::discriminant(*it) == std::mem::discriminant(name);
+        let mut permitted = self.permitted.iter().filter(is_same_kind).peekable();
+        let mut excluded = self.excluded.iter().filter(is_same_kind);
+        (permitted.peek().is_none() || permitted.any(|it| covers(it, name, false)))
+            && !excluded.any(|it| covers(it, name, true))
+    }
+}
+
+/// Whether a constraint covers a name of the same kind. With `partly`, covering one host of a
+/// wildcard is enough.
+fn covers(constraint: &Name<'_>, name: &Name<'_>, partly: bool) -> bool {
+    let domain = name.domain().unwrap_or_default().to_ascii_lowercase();
+    match (*constraint, *name) {
+        (Name::Ip(range), Name::Ip(address)) => {
+            let (network, mask) = range.split_at(range.len() / 2);
+            let mut octets = address.iter().zip(network).zip(mask);
+            address.len() == network.len() && octets.all(|((a, b), mask)| (a ^ b) & mask == 0)
+        }
+        (Name::Email(mailbox), Name::Email(address)) if mailbox.contains('@') => {
+            let local = address.len() - domain.len();
+            mailbox.eq_ignore_ascii_case(address) && mailbox[..local] == address[..local]
+        }
+        (Name::Dns(base) | Name::Email(base) | Name::Uri(base), _) => {
+            let base = base.to_ascii_lowercase();
+            let is_below = domain.strip_suffix(&base).is_some_and(|labels| {
+                labels.is_empty() || labels.ends_with('.') || base.starts_with('.')
+            });
+            let parent = |name: &str| name.split_once('.').map(|(_, parent)| parent.to_owned());
+            let overlaps = partly
+                && domain.starts_with('*')
+                && parent(&domain).is_some_and(|it| Some(it) == parent(&base));
+            base.is_empty() || is_below || overlaps
+        }
+        (Name::Ip(_), _) => false,
+    }
+}
+
+/// Whether a name is empty, or consists of labels of printable ASCII.
+fn is_domain(name: &str) -> bool {
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(|it| it.is_ascii_graphic());
+    name.is_empty() || name.split('.').all(is_label)
+}
+
+/// Whether a wildcard can match this name.
+fn is_host_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    name.split('.').all(|it| !it.is_empty() && !it.starts_with('-') && it.bytes().all(is_allowed))
+}

@@ -1,0 +1,92 @@
+//! Generates the self-signed certificate for `--auto-tls` and `--peer-auto-tls`. Clients must
+//! either have a copy of it or skip verification.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use cored_config::tls::Pair;
+use rcgen::{
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
+};
+
+use super::Error;
+
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Returns the certificate in `directory`, as etcd does. If there is none, generates one for
+/// `hosts` that is valid for `years` years.
+pub fn make_self_signed(directory: &Path, hosts: &[String], years: u64) -> Result<Pair, Error> {
+    let pair = Pair { cert_file: directory.join("cert.pem"), key_file: directory.join("key.pem") };
+    // Release 0.2.0 could leave empty files after a power loss.
+    let is_whole = |path| fs::metadata(path).is_ok_and(|file| file.len() > 0);
+    if is_whole(&pair.cert_file) && is_whole(&pair.key_file) {
+        return Ok(pair);
+    }
+    let failed = |why: String| Error::SelfSigned { path: PathBuf::from(directory), why };
+    let (certificate, key) =
+        certificate(hosts, years).map_err(|error| failed(error.to_string()))?;
+    let write = || {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        // Remove the certificate first and write it last, so that it is never paired with the wrong
+        // key.
+        match fs::remove_file(&pair.cert_file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        replace(&pair.key_file, 0o600, &key)?;
+        replace(&pair.cert_file, 0o666, &certificate)
+    };
+    write().map_err(|error| failed(error.to_string()))?;
+    tracing::warn!(path = %directory.display(), years, "generated a self-signed certificate");
+    Ok(pair)
+}
+
+/// Replaces a file atomically and durably.
+fn replace(path: &Path, mode: u32, content: &str) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut options = OpenOptions::new();
+    let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&new)?;
+    file.write_all(content.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+fn certificate(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> {
+    let mut params = CertificateParams::new(hosts.to_vec())?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, "etcd");
+    let now = SystemTime::now();
+    params.not_before = now.into();
+    params.not_after = (now + YEAR * u32::try_from(years).unwrap_or(u32::MAX)).into();
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    let key = KeyPair::generate()?;
+    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_incomplete_certificate_pair_is_regenerated() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let read = || {
+            let pair = make_self_signed(directory.path(), &["localhost".into()], 1000);
+            let Pair { cert_file, key_file } = pair.expect("made or found");
+            [cert_file, key_file].map(|path| fs::read_to_string(path).expect("written"))
+        };
+        let first = read();
+        assert_eq!(read(), first);
+        fs::write(directory.path().join("cert.pem"), "").expect("written");
+        let second = read();
+        assert!(second[0].contains("CERTIFICATE") && second[1] != first[1]);
+        fs::remove_file(directory.path().join("key.pem")).expect("removed");
+        assert!(read()[0] != second[0], "a certificate for the new key");
+    }
+}

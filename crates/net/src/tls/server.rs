@@ -1,0 +1,121 @@
+//! Server-side TLS configuration: the certificate, and which clients to accept. Each new connection
+//! reloads the files if they have changed. If the new files are unusable, the old configuration
+//! stays in effect.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use cored_config::tls::Tls;
+use rustls::pki_types::UnixTime;
+use rustls::server::ProducesTickets;
+use rustls::server::danger::ClientCertVerifier as _;
+use rustls::sign::SingleCertAndKey;
+use rustls::{CertificateError, HandshakeKind, ServerConfig, ServerConnection};
+
+use super::certificate::Certificate;
+use super::client_verifier::ClientVerifier;
+use super::files::{self, Stamp};
+use super::{Error, names, provider, versions};
+
+/// ALPN protocols, in order of preference.
+const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+/// A listener's TLS configuration.
+#[derive(Debug)]
+pub struct Server {
+    tls: Tls,
+    /// Kept across reloads, so that clients can resume their sessions.
+    tickets: Arc<dyn ProducesTickets>,
+    loaded: Mutex<Loaded>,
+}
+
+#[derive(Debug)]
+struct Loaded {
+    /// Identifies the file versions that were loaded.
+    stamps: Vec<Stamp>,
+    config: Arc<ServerConfig>,
+    clients: Option<Arc<ClientVerifier>>,
+    /// The last reload error, so that it is logged only once.
+    last_error: String,
+}
+
+impl Server {
+    /// Loads the files, and fails if one is missing or invalid. Panics if `tls` names no
+    /// certificate.
+    pub fn open(tls: Tls) -> Result<Server, Error> {
+        let tickets = rustls::crypto::aws_lc_rs::Ticketer::new()?;
+        let loaded = Mutex::new(load(&tls, &tickets)?);
+        Ok(Server { tls, tickets, loaded })
+    }
+
+    /// Creates a connection, after reloading any changed files.
+    pub(super) fn accept(&self) -> Result<ServerConnection, rustls::Error> {
+        let mut loaded = self.loaded.lock().expect("never poisoned");
+        if stamps(&self.tls) != loaded.stamps {
+            match load(&self.tls, &self.tickets) {
+                Ok(new) => {
+                    tracing::info!("reloaded the changed certificates");
+                    *loaded = new;
+                }
+                Err(error) => {
+                    let last_error = error.to_string();
+                    if last_error != loaded.last_error {
+                        tracing::error!(%error, "cannot use the changed certificates; keeping the old ones");
+                        loaded.last_error = last_error;
+                    }
+                }
+            }
+        }
+        ServerConnection::new(Arc::clone(&loaded.config))
+    }
+
+    /// Checks the client at `address` after the handshake, and returns its common name if
+    /// `--client-cert-auth` is set. A resumed session skips certificate verification, so that is
+    /// repeated here against the current files.
+    pub(super) fn identify(
+        &self,
+        connection: &ServerConnection,
+        address: Option<IpAddr>,
+    ) -> Result<Option<Arc<str>>, rustls::Error> {
+        let clients = self.loaded.lock().expect("never poisoned").clients.clone();
+        let Some(clients) = clients else { return Ok(None) };
+        let shown = connection.peer_certificates().and_then(<[_]>::split_first);
+        let (certificate, others) = shown.ok_or(rustls::Error::NoCertificatesPresented)?;
+        if connection.handshake_kind() == Some(HandshakeKind::Resumed) {
+            clients.verify_client_cert(certificate, others, UnixTime::now())?;
+        }
+        let certificate = Certificate::parse(certificate)?;
+        if let Some(address) = address.filter(|_| self.tls.check_address)
+            && !names::is_for_address(&certificate, address.to_canonical())
+        {
+            return Err(CertificateError::NotValidForName.into());
+        }
+        let name = certificate.common_name().filter(|_| self.tls.client_cert_auth);
+        Ok(name.map(Arc::from))
+    }
+}
+
+fn stamps(tls: &Tls) -> Vec<Stamp> {
+    let pair = tls.pair.iter().flat_map(|pair| [&pair.cert_file, &pair.key_file]);
+    let paths = pair.chain(&tls.trusted_ca_file).chain(&tls.crl_file);
+    paths.map(|path| files::stamp(path)).collect()
+}
+
+fn load(tls: &Tls, tickets: &Arc<dyn ProducesTickets>) -> Result<Loaded, Error> {
+    // Stat before reading, so that a concurrent change is noticed next time.
+    let stamps = stamps(tls);
+    let provider = provider(tls);
+    let pair = tls.pair.as_ref().expect("a listener has a certificate");
+    let pair = files::pair(pair, &provider)?;
+    let clients = ClientVerifier::load(tls)?.map(Arc::new);
+    let builder = ServerConfig::builder_with_provider(provider);
+    let builder = builder.with_protocol_versions(&versions(tls))?;
+    let builder = match &clients {
+        Some(clients) => builder.with_client_cert_verifier(Arc::clone(clients) as _),
+        None => builder.with_no_client_auth(),
+    };
+    let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
+    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+    config.ticketer = Arc::clone(tickets);
+    Ok(Loaded { stamps, config: Arc::new(config), clients, last_error: String::new() })
+}

@@ -1,0 +1,274 @@
+//! Dials the other members. One thread per peer opens a connection for each local core, and
+//! reconnects when one closes.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cored_config::tls::Tls;
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::Named;
+
+use super::events::{Event, EventQueues};
+use super::hello::{Error, Hello, Refusal};
+use super::member_list::MemberList;
+use super::socket::Connection;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Initial backoff between connection attempts, doubled after each failure. The first attempt after
+/// a disconnect is immediate: "connection refused" then reveals that the peer's process has exited.
+const WAIT_MIN: Duration = Duration::from_millis(50);
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Another member, with a handle to its connector thread.
+#[derive(Clone, Debug)]
+pub(super) struct Peer {
+    pub(super) id: u64,
+    pub(super) noticed: Sender<Noticed>,
+    addresses: Arc<Addresses>,
+}
+
+/// A notification from a core to a connector thread.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Noticed {
+    /// This core's connection has closed.
+    Ended(u16),
+    /// The peer has connected to us, so it is reachable.
+    IsThere,
+}
+
+/// A peer's name and URLs, shared with its connector thread.
+#[derive(Debug)]
+struct Addresses {
+    member: Mutex<pb::Member>,
+    /// The peer was removed from the cluster. Existing connections stay open until it exits, and
+    /// the thread stops at the next failed attempt.
+    is_removed: AtomicBool,
+}
+
+impl Peer {
+    /// Creates a peer and its connector. The caller runs [`Connector::start`].
+    pub(super) fn new(
+        member: &pb::Member,
+        own: Hello,
+        tls: &Arc<Tls>,
+        list: &Arc<MemberList>,
+        events: &Arc<EventQueues>,
+    ) -> (Peer, Connector) {
+        let (sender, noticed) = mpsc::channel();
+        let (id, is_removed) = (member.id, AtomicBool::new(false));
+        let addresses = Arc::new(Addresses { member: Mutex::new(member.clone()), is_removed });
+        let connector = Connector {
+            own: Hello { to: id, ..own },
+            tls: Arc::clone(tls),
+            addresses: Arc::clone(&addresses),
+            list: Arc::clone(list),
+            events: Arc::clone(events),
+            noticed,
+            last_error: None,
+        };
+        (Peer { id, noticed: sender, addresses }, connector)
+    }
+
+    /// Updates the peer's name and URLs, or marks it as removed if `None`.
+    pub(super) fn update(&self, member: Option<&pb::Member>) {
+        match member {
+            Some(member) => *self.addresses.member() = member.clone(),
+            None => self.addresses.is_removed.store(true, SeqCst),
+        }
+    }
+}
+
+impl Peer {
+    pub(super) fn urls(&self) -> Vec<String> {
+        self.addresses.urls()
+    }
+
+    pub(super) fn name(&self) -> String {
+        self.addresses.name()
+    }
+}
+
+impl Addresses {
+    fn member(&self) -> MutexGuard<'_, pb::Member> {
+        self.member.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn urls(&self) -> Vec<String> {
+        self.member().peer_ur_ls.clone()
+    }
+
+    /// The peer's name for log lines.
+    fn name(&self) -> String {
+        Named::of(&self.member()).to_string()
+    }
+}
+
+pub(super) struct Connector {
+    /// The hello to send to the peer.
+    own: Hello,
+    /// Used for `https://` URLs.
+    tls: Arc<Tls>,
+    addresses: Arc<Addresses>,
+    list: Arc<MemberList>,
+    events: Arc<EventQueues>,
+    noticed: Receiver<Noticed>,
+    /// The last error logged for this peer, to suppress duplicates.
+    last_error: Option<String>,
+}
+
+impl Connector {
+    /// Spawns the connector thread.
+    pub(super) fn start(self) -> io::Result<()> {
+        thread::Builder::new().name("connect".into()).spawn(move || self.run()).map(drop)
+    }
+
+    /// Runs until all cores have stopped, or the peer is both removed and unreachable.
+    fn run(mut self) {
+        let mut missing: BTreeSet<u16> = (0..self.events.cores()).collect();
+        let (mut next, mut wait) = (Instant::now(), WAIT_MIN);
+        loop {
+            let left = next.saturating_duration_since(Instant::now());
+            let noticed = match missing.is_empty() {
+                true => self.noticed.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                false => self.noticed.recv_timeout(left),
+            };
+            match noticed {
+                Ok(Noticed::Ended(core)) => missing.extend([core]),
+                // The peer has just started, so skip the backoff of up to a second.
+                Ok(Noticed::IsThere) if !missing.is_empty() => next = Instant::now(),
+                Ok(Noticed::IsThere) => continue,
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            if Instant::now() < next {
+                continue;
+            }
+            missing.extend(self.noticed.try_iter().filter_map(|noticed| match noticed {
+                Noticed::Ended(core) => Some(core),
+                Noticed::IsThere => None,
+            }));
+            match self.connect_all(&mut missing) {
+                Ok(()) => {
+                    wait = WAIT_MIN;
+                    self.last_error = None;
+                }
+                Err(error) => {
+                    self.events.disconnected(self.own.to);
+                    if self.addresses.is_removed.load(SeqCst) {
+                        return;
+                    }
+                    self.tell(&error);
+                    if let Error::Refused(Refusal::Replaced) = error {
+                        self.events.give(0, Event::Replaced(self.own.to));
+                    }
+                    wait = WAIT_MAX.min(2 * wait);
+                }
+            }
+            next = Instant::now() + wait;
+        }
+    }
+
+    fn tell(&mut self, error: &Error) {
+        let text = error.to_string();
+        if self.last_error.as_ref() != Some(&text) {
+            let (member, urls) = (self.addresses.name(), self.addresses.urls().join(","));
+            tracing::warn!(member, urls, error = text, "cannot connect to a member");
+            self.last_error = Some(text);
+        }
+    }
+
+    fn connect_all(&self, missing: &mut BTreeSet<u16>) -> Result<(), Error> {
+        let urls = self.addresses.urls();
+        while let Some(core) = missing.first().copied() {
+            let own = Hello { core, ..self.own.with(&self.list.get(), self.list.version()) };
+            let resolved = |found: &[_]| self.list.add_addresses(self.own.to, found);
+            let (mut connection, theirs) = connect(&urls, &own, &self.tls, &resolved)?;
+            let checked = theirs.check_marks(&self.list.get());
+            self.list.tell(&theirs, checked, &self.events);
+            let exchanged = self.list.exchange(&mut connection, &own, &theirs);
+            theirs.verdict()?;
+            checked.map_err(Error::Refuses)?;
+            exchanged?;
+            connection.prepare_for_core()?;
+            self.events.give(core, Event::Connected(self.own.to, connection));
+            missing.remove(&core);
+        }
+        Ok(())
+    }
+}
+
+/// Connects to the first of `urls` that works, and exchanges hellos. Calls `resolved` with each
+/// URL's addresses.
+///
+/// The caller must still check the peer's directory ID and its verdict, which may be
+/// [`Refusal::UnknownMember`].
+pub(super) fn connect(
+    urls: &[String],
+    own: &Hello,
+    tls: &Tls,
+    resolved: &dyn Fn(&[SocketAddr]),
+) -> Result<(Connection, Hello), Error> {
+    let mut last = Error::Io(io::ErrorKind::AddrNotAvailable.into());
+    for url in urls {
+        let (authority, tls) = match url.split_once("://") {
+            Some(("http", authority)) => (authority, None),
+            Some(("https", authority)) => (authority, Some(tls)),
+            _ => {
+                last =
+                    Error::Io(io::Error::other(format!("{url} is not an http:// or https:// URL")));
+                continue;
+            }
+        };
+        let addresses = match authority.to_socket_addrs() {
+            Ok(addresses) => addresses,
+            Err(error) => {
+                last = error.into();
+                continue;
+            }
+        };
+        resolved(addresses.as_slice());
+        let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+        for address in addresses {
+            let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+            match socket.map_err(Error::from).and_then(|socket| greet(socket, host, tls, own)) {
+                Ok(connection) => return Ok(connection),
+                Err(error) => last = error,
+            }
+        }
+    }
+    Err(last)
+}
+
+fn greet(
+    socket: TcpStream,
+    host: &str,
+    tls: Option<&Tls>,
+    own: &Hello,
+) -> Result<(Connection, Hello), Error> {
+    let mut connection = Connection::new(socket, None)?;
+    let mut exchange = || {
+        if let Some(tls) = tls {
+            connection.secure(tls, host)?;
+        }
+        connection.send_hello(own)?;
+        let theirs = connection.receive_hello()?;
+        if theirs.is_unknown_member() { Ok(theirs) } else { theirs.verdict().map(|()| theirs) }
+    };
+    match exchange() {
+        Ok(theirs) => Ok((connection, theirs)),
+        Err(Error::Io(error)) if is_end(&error) => Err(Error::Closed),
+        Err(error) => Err(error),
+    }
+}
+
+fn is_end(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}

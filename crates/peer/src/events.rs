@@ -1,0 +1,177 @@
+//! Queues that deliver connections and other events from this module's threads to the cores.
+//!
+//! A new event replaces any older one that it makes obsolete. This bounds the queue of a busy core
+//! to a few events per possible peer connection.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Poll, Waker};
+
+use atomic_waker::AtomicWaker;
+use cored_store::format_version::Release;
+use cored_store::redo::Configuration;
+
+use super::connect::Peer;
+use super::socket::Connection;
+
+/// An event for a core. A leading `u64` is the ID of the member concerned.
+#[derive(Debug)]
+pub(super) enum Event {
+    /// A member was added, and is about to be dialed.
+    Joined(Peer),
+    /// An outgoing connection to the member.
+    Connected(u64, Connection),
+    /// An incoming connection from the given core of the member.
+    Accepted(u64, u16, Connection),
+    /// The membership, as reported by the member.
+    Members(u64, Arc<Configuration>),
+    /// The member's directory ID.
+    Mark(u64, u64),
+    /// The member's release.
+    Release(u64, Release),
+    /// The member rejected us because it knows us with a different data directory.
+    Replaced(u64),
+    /// A connection with the member closed or could not be opened. Messages may be lost.
+    Disconnected(u64),
+}
+
+impl Event {
+    /// Whether this event opens or closes a connection with `member`.
+    fn is_connection_of(&self, member: u64) -> bool {
+        match self {
+            Event::Connected(of, _) | Event::Accepted(of, ..) | Event::Disconnected(of) => {
+                *of == member
+            }
+            Event::Joined(_)
+            | Event::Members(..)
+            | Event::Mark(..)
+            | Event::Release(..)
+            | Event::Replaced(_) => false,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct EventQueue {
+    events: Mutex<Vec<Event>>,
+    waker: AtomicWaker,
+}
+
+/// One queue per core, which drains it on every turn.
+#[derive(Debug)]
+pub(super) struct EventQueues(Box<[EventQueue]>);
+
+impl EventQueues {
+    pub(super) fn new(cores: u16) -> EventQueues {
+        EventQueues((0..cores).map(|_| EventQueue::default()).collect())
+    }
+
+    pub(super) fn cores(&self) -> u16 {
+        self.0.len() as u16
+    }
+
+    pub(super) fn give(&self, core: u16, event: Event) {
+        let queue = &self.0[usize::from(core)];
+        let mut events = queue.events.lock().unwrap_or_else(PoisonError::into_inner);
+        match &event {
+            Event::Members(member, _) => {
+                events.retain(|it| !matches!(it, Event::Members(of, _) if of == member));
+            }
+            Event::Mark(member, _) => {
+                events.retain(|it| !matches!(it, Event::Mark(of, _) if of == member));
+            }
+            Event::Release(member, _) => {
+                events.retain(|it| !matches!(it, Event::Release(of, _) if of == member));
+            }
+            Event::Replaced(_) => events.retain(|it| !matches!(it, Event::Replaced(_))),
+            Event::Disconnected(member) => {
+                let newest = events.iter().rev().find(|it| it.is_connection_of(*member));
+                if let Some(Event::Disconnected(_)) = newest {
+                    return;
+                }
+            }
+            Event::Joined(_) | Event::Connected(..) | Event::Accepted(..) => {}
+        }
+        events.push(event);
+        drop(events);
+        queue.waker.wake();
+    }
+
+    /// Hands a connection from the peer's core `from` to a local core. If both members have the
+    /// same core count, that core owns the same lanes.
+    pub(super) fn accepted(&self, member: u64, from: u16, connection: Connection) {
+        let core = from % self.cores();
+        let mut events =
+            self.0[usize::from(core)].events.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = events.len();
+        events
+            .retain(|it| !matches!(it, Event::Accepted(of, at, _) if (*of, *at) == (member, from)));
+        let has_lost = events.len() < count;
+        drop(events);
+        self.give(core, Event::Accepted(member, from, connection));
+        if has_lost {
+            // The replaced connection was never read, so its messages are lost.
+            self.disconnected(member);
+        }
+    }
+
+    /// Notifies every core that a connection with `member` closed or could not be opened.
+    pub(super) fn disconnected(&self, member: u64) {
+        (0..self.cores()).for_each(|core| self.give(core, Event::Disconnected(member)));
+    }
+
+    /// Notifies every core that a member was added.
+    pub(super) fn joined(&self, peer: &Peer) {
+        (0..self.cores()).for_each(|core| self.give(core, Event::Joined(peer.clone())));
+    }
+
+    pub(super) fn take(&self, core: u16) -> Vec<Event> {
+        let queue = &self.0[usize::from(core)];
+        std::mem::take(&mut *queue.events.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Ready if there are events. Otherwise registers `waker`.
+    pub(super) fn poll(&self, core: u16, waker: &Waker) -> Poll<()> {
+        let queue = &self.0[usize::from(core)];
+        queue.waker.register(waker);
+        match queue.events.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
+            true => Poll::Pending,
+            false => Poll::Ready(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn the_queue_of_a_busy_core_stays_small() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("bound");
+        let connect = || {
+            let socket = TcpStream::connect(address).expect("it listens");
+            drop(listener.accept().expect("connected"));
+            Connection::new(socket, None).expect("a socket")
+        };
+        let queues = EventQueues::new(2);
+        for _ in 0..100 {
+            queues.disconnected(2);
+            queues.give(0, Event::Members(2, Arc::default()));
+        }
+        let shown = |core| format!("{:?}", queues.take(core));
+        assert_eq!(shown(1), "[Disconnected(2)]");
+        assert_eq!(queues.take(0).len(), 2);
+        for core in [0, 1, 2, 2, 2] {
+            queues.accepted(2, core, connect());
+        }
+        queues.disconnected(3);
+        // Messages on the replaced connections are lost.
+        let events = queues.take(0);
+        let is = |wanted: fn(&Event) -> bool| events.iter().filter(|it| wanted(it)).count();
+        assert_eq!(is(|it| matches!(it, Event::Accepted(2, 0 | 2, _))), 2);
+        assert_eq!(is(|it| matches!(it, Event::Disconnected(2))), 2);
+        assert!(matches!(events[..], [.., Event::Disconnected(2), Event::Disconnected(3)]));
+    }
+}

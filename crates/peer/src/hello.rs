@@ -1,0 +1,329 @@
+//! The hello: the first message in each direction of a connection. It identifies the sender, so
+//! that a member can reject connections from outside its cluster. This module does no I/O.
+//!
+//! ```text
+//! offset  size  field, little-endian
+//!      0     8  magic      "coredp2p"
+//!      8     2  newest     sender's release; it understands all earlier releases
+//!     10     2  oldest     sender's cluster version; older releases cannot read its messages
+//!     12     2  lanes      number of lanes
+//!     14     2  core       the dialing core, which is the only sender on this connection;
+//!                          or `JOIN` or `CHECKPOINT`, if no core uses it
+//!     16     8  cluster    cluster ID
+//!     24     8  from       sender's member ID
+//!     32     8  to         member ID that the sender expects to reach
+//!     40     8  session    changes whenever the sender restarts
+//!     48     1  verdict    from the accepting member: 0, or the code of a `Refusal`;
+//!                          the connecting member sends 0
+//!     49     3  list       sender's membership version, at most 2^24 - 1
+//!     52     4  crc32c     over bytes 0..52 and 56..72
+//!     56     8  mark       sender's directory ID
+//!     64     8  birth      incarnation ID of the sender's cluster, or 0 if the sender has no data yet
+//! ```
+//!
+//! The connecting member sends its hello first, and the accepting member replies with its own. The
+//! magic, versions, verdict and checksum are at the same offsets in every release. If the
+//! membership versions differ, [the newer membership is sent next](super::member_list).
+
+use std::io;
+use std::time::Duration;
+
+use cored_net::tls;
+use cored_store::cluster::{self, Marks, Members, Unfit};
+use cored_store::format_version::Release;
+use cored_store::redo::Configuration;
+
+pub(super) const HELLO_BYTES: usize = 72;
+
+/// Timeout for exchanging hellos.
+pub(super) const HELLO_WITHIN: Duration = Duration::from_secs(2);
+
+const LIST_MAX: u64 = (1 << 24) - 1;
+
+const MAGIC: &[u8; 8] = b"coredp2p";
+
+/// See the module documentation for the fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Hello {
+    pub newest: u16,
+    pub oldest: u16,
+    pub lanes: u16,
+    pub core: u16,
+    pub cluster: u64,
+    pub from: u64,
+    pub to: u64,
+    pub session: u64,
+    pub verdict: u8,
+    pub list: u64,
+    pub marks: Marks,
+}
+
+/// Why a connection is rejected. Both members log the same text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages describe the variants")]
+pub enum Refusal {
+    #[error(
+        "one of the two members runs a release older than the cluster version. Upgrade it, or downgrade the cluster first: `etcdctl downgrade enable`. A member of 0.2 can never be in a cluster with a later release: restore a backup of its cluster, or follow it with --follow"
+    )]
+    Version = 1,
+    #[error(
+        "the two members belong to different clusters; --initial-cluster and --initial-cluster-token must be the same on all members, and restored members need the same backup and the same restore options"
+    )]
+    Cluster = 2,
+    #[error(
+        "another member listens at this address; check --initial-cluster and --initial-advertise-peer-urls"
+    )]
+    WrongMember = 3,
+    #[error("the connecting member is not part of the cluster")]
+    UnknownMember = 4,
+    #[error(
+        "the two members do not have the same number of lanes; --lanes must be the same on all members"
+    )]
+    Lanes = 5,
+    #[error(
+        "the two members have data of different clusters with the same name: a majority of one lost their disks and started over, or a member was started with --force-new-cluster. Decide which data is right, and replace the members of the other cluster"
+    )]
+    OtherBirth = 6,
+    #[error(
+        "the connecting member previously used a different data directory, and its vote could lose data that was acknowledged there. If that directory is lost, remove the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`, then start it with an empty data directory and --initial-cluster-state existing"
+    )]
+    Replaced = 7,
+    #[error(
+        "the connecting member has no data, and the cluster does not know it yet; it can connect once a majority of the other members is running"
+    )]
+    Unlisted = 8,
+}
+
+impl From<Unfit> for Refusal {
+    fn from(unfit: Unfit) -> Refusal {
+        match unfit {
+            Unfit::OtherBirth => Refusal::OtherBirth,
+            Unfit::Replaced => Refusal::Replaced,
+            Unfit::Unlisted => Refusal::Unlisted,
+        }
+    }
+}
+
+const REFUSALS: [Refusal; 8] = [
+    Refusal::Version,
+    Refusal::Cluster,
+    Refusal::WrongMember,
+    Refusal::UnknownMember,
+    Refusal::Lanes,
+    Refusal::OtherBirth,
+    Refusal::Replaced,
+    Refusal::Unlisted,
+];
+
+/// Why connecting to a peer failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The peer accepted us, but we rejected it.
+    #[error("rejected the member at this address as if it had connected: {0}")]
+    Refuses(Refusal),
+    #[error("the other side is not a member of a cored cluster")]
+    NotAHello,
+    #[error(
+        "the other side closed the connection before it identified itself; its log may have the reason, for example a URL with http:// for a member that expects https://"
+    )]
+    Closed,
+    #[error(transparent)]
+    Certificates(#[from] tls::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl Hello {
+    /// The hello of a process that is not a member yet.
+    pub(super) fn without_id(core: u16) -> Hello {
+        Hello {
+            newest: Release::OWN.number(),
+            oldest: Release::OLDEST.number(),
+            lanes: 0,
+            core,
+            cluster: 0,
+            from: 0,
+            to: 0,
+            session: 0,
+            verdict: 0,
+            list: 0,
+            marks: Marks::default(),
+        }
+    }
+
+    /// This member's hello. The caller sets `to` and `core`.
+    pub(super) fn of(members: &Members, lanes: u16, session: u64) -> Hello {
+        let Members { cluster_id: cluster, own_id: from, mark: own, .. } = *members;
+        let marks = Marks { own, birth: members.configuration.birth };
+        let list = members.configuration.version.min(LIST_MAX);
+        Hello { lanes, cluster, from, session, list, marks, ..Hello::without_id(0) }
+    }
+
+    /// A copy updated with the current membership and cluster version.
+    pub(super) fn with(&self, list: &Configuration, version: Release) -> Hello {
+        let marks = Marks { birth: list.birth, ..self.marks };
+        Hello { marks, list: list.version.min(LIST_MAX), oldest: version.number(), ..*self }
+    }
+
+    pub(super) fn encode(&self) -> [u8; HELLO_BYTES] {
+        let mut out = [0; HELLO_BYTES];
+        out[0..8].copy_from_slice(MAGIC);
+        for (at, number) in [(8, self.newest), (10, self.oldest), (12, self.lanes), (14, self.core)]
+        {
+            out[at..at + 2].copy_from_slice(&number.to_le_bytes());
+        }
+        for (at, number) in [(16, self.cluster), (24, self.from), (32, self.to), (40, self.session)]
+        {
+            out[at..at + 8].copy_from_slice(&number.to_le_bytes());
+        }
+        out[48] = self.verdict;
+        out[49..52].copy_from_slice(&self.list.to_le_bytes()[..3]);
+        out[56..64].copy_from_slice(&self.marks.own.to_le_bytes());
+        out[64..72].copy_from_slice(&self.marks.birth.to_le_bytes());
+        let crc = checksum(&out);
+        out[52..56].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    pub(super) fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, Error> {
+        let short = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
+        let long =
+            |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        let crc = u32::from_le_bytes(bytes[52..56].try_into().expect("four bytes"));
+        if &bytes[0..8] != MAGIC || checksum(bytes) != crc {
+            return Err(Error::NotAHello);
+        }
+        Ok(Hello {
+            newest: short(8),
+            oldest: short(10),
+            lanes: short(12),
+            core: short(14),
+            cluster: long(16),
+            from: long(24),
+            to: long(32),
+            session: long(40),
+            verdict: bytes[48],
+            list: long(49) & LIST_MAX,
+            marks: Marks { own: long(56), birth: long(64) },
+        })
+    }
+
+    /// Decides whether to accept a connection from the sender of `theirs`, given the membership
+    /// `list`.
+    pub(super) fn check(&self, theirs: &Hello, list: &Configuration) -> Result<(), Refusal> {
+        self.check_version(theirs)?;
+        if theirs.cluster != self.cluster {
+            Err(Refusal::Cluster)
+        } else if theirs.to != self.from {
+            Err(Refusal::WrongMember)
+        } else if theirs.lanes != self.lanes {
+            Err(Refusal::Lanes)
+        } else {
+            theirs.check_marks(list)?;
+            let is_member = list.members.iter().any(|member| member.id == theirs.from);
+            let is_other = theirs.from != self.from;
+            if is_member && is_other { Ok(()) } else { Err(Refusal::UnknownMember) }
+        }
+    }
+
+    /// Checks the sender's directory ID and incarnation ID against the membership.
+    pub(super) fn check_marks(&self, list: &Configuration) -> Result<(), Refusal> {
+        Ok(cluster::check_marks(list, self.from, self.marks)?)
+    }
+
+    /// Checks that each member supports the other's cluster version.
+    pub(super) fn check_version(&self, theirs: &Hello) -> Result<(), Refusal> {
+        let have_one = theirs.newest >= self.oldest && self.newest >= theirs.oldest;
+        if have_one { Ok(()) } else { Err(Refusal::Version) }
+    }
+
+    /// Whether the only reason for rejection is that the connecting member is not in the acceptor's
+    /// membership.
+    pub(super) fn is_unknown_member(&self) -> bool {
+        self.verdict == Refusal::UnknownMember as u8
+    }
+
+    /// The accepting member's decision, with a rejection as an error.
+    pub(super) fn verdict(&self) -> Result<(), Error> {
+        match self.verdict {
+            0 => Ok(()),
+            number => {
+                let refusal = REFUSALS.iter().find(|refusal| **refusal as u8 == number);
+                // A newer peer may send a code that this release does not know.
+                Err(refusal.map_or(Error::Refused(Refusal::Version), |refusal| (*refusal).into()))
+            }
+        }
+    }
+}
+
+fn checksum(hello: &[u8; HELLO_BYTES]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&hello[..52]), &hello[56..])
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::etcdserverpb as pb;
+
+    use super::*;
+
+    const OWN: Hello = Hello {
+        newest: 3,
+        oldest: 2,
+        lanes: 4,
+        core: 1,
+        cluster: u64::MAX,
+        from: 7,
+        to: 8,
+        session: 99,
+        verdict: 0,
+        list: 0x01_0203,
+        marks: Marks { own: 70, birth: 60 },
+    };
+
+    #[test]
+    fn a_hello_round_trips_and_corruption_is_detected() {
+        let bytes = OWN.encode();
+        assert_eq!(Hello::decode(&bytes).expect("valid"), OWN);
+        for at in 0..HELLO_BYTES {
+            let mut damaged = bytes;
+            damaged[at] ^= 0x10;
+            assert!(matches!(Hello::decode(&damaged), Err(Error::NotAHello)), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn mismatched_members_are_rejected() {
+        let other = Hello { from: 8, to: 7, ..OWN };
+        let members = [7, 8].map(|id| pb::Member { id, ..Default::default() });
+        let (members, marks) = (members.into(), [(8, 70)].into());
+        let list = Configuration { members, marks, birth: 60, ..Default::default() };
+        let checked = |theirs: Hello| OWN.check(&theirs, &list);
+        let marked = |own, birth| Hello { marks: Marks { own, birth }, ..other };
+        assert_eq!(checked(other), Ok(()));
+        for (theirs, refusal) in [
+            (Hello { newest: 1, oldest: 1, ..other }, Refusal::Version),
+            (Hello { newest: 5, oldest: 4, ..other }, Refusal::Version),
+            (Hello { cluster: 1, ..other }, Refusal::Cluster),
+            (Hello { to: 8, ..other }, Refusal::WrongMember),
+            (Hello { from: 7, ..other }, Refusal::UnknownMember),
+            (Hello { from: 9, ..other }, Refusal::UnknownMember),
+            (Hello { lanes: 3, ..other }, Refusal::Lanes),
+            (marked(70, 61), Refusal::OtherBirth),
+            (marked(71, 0), Refusal::Replaced),
+        ] {
+            assert_eq!(checked(theirs), Err(refusal));
+            let answer = Hello { verdict: refusal as u8, ..OWN };
+            let heard = answer.verdict().expect_err("rejected");
+            assert_eq!(heard.to_string(), refusal.to_string(), "both sides report the same");
+        }
+        let preview = Hello { newest: 2, oldest: 2, ..other };
+        assert_eq!(Hello::without_id(0).check_version(&preview), Err(Refusal::Version), "0.2");
+        assert_eq!(
+            checked(Hello { newest: 9, oldest: 1, ..other }),
+            Ok(()),
+            "one common version is enough"
+        );
+    }
+}

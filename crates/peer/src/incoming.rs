@@ -1,0 +1,91 @@
+//! The receiving side of a connection from a peer's core to a local core.
+
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use cored_engine::codec;
+use cored_engine::{Impossible, PeerMessage};
+use cored_net::tls::Reader;
+use cored_store::redo::Malformed;
+
+use super::frame::{Damaged, Frames};
+use super::hello::Hello;
+use super::socket::Connection;
+
+pub(super) struct Incoming {
+    pub(super) member: u64,
+    /// The peer's core.
+    pub(super) core: u16,
+    counts: Arc<cored_metrics::Peer>,
+    reader: Reader,
+    frames: Frames,
+    /// Why the connection closed.
+    end: Option<io::Error>,
+}
+
+impl Incoming {
+    pub(super) fn new(
+        core: u16,
+        connection: Connection,
+        counts: Arc<cored_metrics::Peer>,
+    ) -> io::Result<Incoming> {
+        let Connection { tcp, session, .. } = connection;
+        let (reader, frames) = (Reader::new(tcp, session)?, Frames::new());
+        Ok(Incoming { member: counts.member, core, counts, reader, frames, end: None })
+    }
+
+    /// Ready once a frame has arrived or the connection has closed. Stops reading at the next
+    /// complete frame, which applies backpressure to a peer that outpaces this core.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.end.is_none() && !self.frames.has_next() {
+            match self.reader.poll_read(cx, self.frames.space()) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Ok(0)) => self.end = Some(io::ErrorKind::UnexpectedEof.into()),
+                Poll::Ready(Ok(count)) => {
+                    self.frames.arrived(count);
+                    self.counts.received_bytes.add(count as u64);
+                }
+                Poll::Ready(Err(error)) => self.end = Some(error),
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Passes the received messages to `visit`. `own` is this member's hello.
+    ///
+    /// An error means the connection is finished: either it closed, or the peer sent something
+    /// invalid ([`io::ErrorKind::InvalidData`]).
+    pub(super) fn take(&mut self, own: &Hello, visit: impl FnMut(PeerMessage)) -> io::Result<()> {
+        if let Err(invalid) = self.take_frames(own, visit) {
+            self.counts.received_failures.add(1);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, invalid));
+        }
+        self.end.take().map_or(Ok(()), Err)
+    }
+
+    fn take_frames(
+        &mut self,
+        own: &Hello,
+        mut visit: impl FnMut(PeerMessage),
+    ) -> Result<(), Invalid> {
+        while let Some(payload) = self.frames.next()? {
+            codec::decode(payload, self.member, own.from, |message| {
+                message.check(own.lanes)?;
+                visit(message);
+                Ok::<_, Invalid>(())
+            })?;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Invalid {
+    #[error(transparent)]
+    Frame(#[from] Damaged),
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error(transparent)]
+    Impossible(#[from] Impossible),
+}

@@ -1,0 +1,107 @@
+//! The peer transport: TCP connections (TLS for `https://` URLs) that carry engine messages between
+//! members.
+//!
+//! **Invariants.** Messages are exchanged only after a handshake has verified both identities, and
+//! every frame has a checksum. A slow peer never blocks a core.
+//!
+//! **It must not know** about clients or the data directory.
+//!
+//! ```text
+//! core 0 ─ links ─ outgoing ══ frames ══▶ incoming ─ links ─ core 0
+//! core 1 ─ links ─ outgoing ══ frames ══▶ incoming ─ links ─ core 1 …    and the same in the other direction
+//!
+//! frame                one turn's messages, checksummed
+//! hello                the handshake: identities and cluster checks
+//! socket               socket options, TLS, and the hello exchange
+//! connect, listen      threads that dial and accept connections
+//! served               limits the connections that occupy a thread
+//! join                 fetches the membership when joining a cluster
+//! checkpoint           copies another member's checkpoint
+//! member_list          the membership, shared with these threads
+//! events               events from these threads to the cores
+//! links                all connections of a core
+//! outgoing, incoming   one connection of a core
+//! ```
+//!
+//! Each core has its own connection to each other member, and is the only sender on it. Messages
+//! arrive whole, in order and at most once. When a connection closes, every core is notified,
+//! because any of them may be waiting for a lost response. Message contents are opaque to this
+//! module.
+
+mod checkpoint;
+mod connect;
+mod events;
+mod frame;
+mod hello;
+mod incoming;
+mod join;
+mod links;
+mod listen;
+mod member_list;
+mod outgoing;
+mod served;
+mod socket;
+
+use std::io;
+use std::sync::Arc;
+
+use cored_config::tls::Tls;
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::Members;
+use cored_store::format_version::Release;
+
+use connect::Peer;
+use events::{Event, EventQueues};
+use hello::Hello;
+use listen::Listening;
+use member_list::MemberList;
+
+pub use checkpoint::{CheckpointSource, Checkpoints};
+pub use join::{Found, ask};
+pub use links::{Links, LinksSetup};
+pub use listen::Listener;
+
+/// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each.
+#[must_use]
+pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
+    listen::files_max(listeners) + 2 * usize::from(cores) * others
+}
+
+/// Starts the threads that dial the other members and accept connections on `listeners`. Returns
+/// one [`LinksSetup`] per core.
+///
+/// `session` must be different on every startup. `tls` is used for `https://` URLs. Fails if a
+/// thread cannot be spawned.
+pub fn start(
+    members: &Members,
+    (cores, lanes): (u16, u16),
+    session: u64,
+    listeners: Vec<Listener>,
+    tls: &Arc<Tls>,
+    checkpoints: Arc<dyn CheckpointSource>,
+) -> io::Result<Vec<LinksSetup>> {
+    let own = Hello::of(members, lanes, session);
+    let events = Arc::new(EventQueues::new(cores));
+    events.give(0, Event::Mark(members.own_id, members.mark));
+    events.give(0, Event::Release(members.own_id, Release::OWN));
+    let list = MemberList::new(&members.configuration);
+    let listening = Listening::start(own, &list, &events, listeners, checkpoints)?;
+    let connect = |member: &pb::Member| {
+        let (peer, connector) = Peer::new(member, own, tls, &list, &events);
+        connector.start().map(|()| peer)
+    };
+    let peers = members.others().map(connect).collect::<io::Result<Vec<_>>>()?;
+    let setup = |core| LinksSetup {
+        core,
+        own,
+        tls: Arc::clone(tls),
+        events: Arc::clone(&events),
+        listening: Arc::clone(&listening),
+        list: Arc::clone(&list),
+        peers: peers.clone(),
+    };
+    Ok((0..cores).map(setup).collect())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,310 @@
+//! One core's connections to all peers, polled by the core's drive loop.
+
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use cored_config::tls::Tls;
+use cored_engine::{Input, PeerMessage};
+use cored_store::auth::Login;
+use cored_store::format_version::Release;
+use cored_store::redo::Configuration;
+
+use super::connect::Peer;
+use super::events::{Event, EventQueues};
+use super::hello::Hello;
+use super::incoming::Incoming;
+use super::listen::Listening;
+use super::member_list::MemberList;
+use super::outgoing::{Outgoing, Unsent};
+
+/// Interval between pings, which measure the round-trip time to each peer.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Everything a core needs to create its [`Links`] on its own thread.
+pub struct LinksSetup {
+    pub(super) core: u16,
+    /// This member's hello.
+    pub(super) own: Hello,
+    pub(super) tls: Arc<Tls>,
+    pub(super) events: Arc<EventQueues>,
+    pub(super) listening: Arc<Listening>,
+    pub(super) list: Arc<MemberList>,
+    pub(super) peers: Vec<Peer>,
+}
+
+/// One core's connections. The default is for a member that never has peers.
+#[derive(Default)]
+pub struct Links {
+    setup: Option<LinksSetup>,
+    pub(super) to: Vec<Outgoing>,
+    from: Vec<Incoming>,
+    /// Requests that could not be sent, with their destination.
+    unsent: Vec<(u64, Unsent)>,
+    /// See [`Links::set_version`].
+    version: Release,
+    pinged: Option<Instant>,
+    /// See [`Links::refused_by`].
+    refused_by: Option<u64>,
+}
+
+impl Links {
+    /// Must be called on the core's own thread. Connections are established in the background.
+    #[must_use]
+    pub fn new(setup: LinksSetup) -> Links {
+        let mut links = Links::default();
+        let to = setup.peers.iter().map(|peer| Outgoing::new(peer, links.version)).collect();
+        (links.setup, links.to) = (Some(setup), to);
+        links
+    }
+
+    /// The peer, if any, that rejected this member for having used a different data directory. Only
+    /// set on core 0.
+    #[must_use]
+    pub fn refused_by(&self) -> Option<u64> {
+        self.refused_by
+    }
+
+    /// Whether this member has had no peers since startup.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.to.is_empty()
+    }
+
+    /// This core's connection metrics, per peer.
+    #[must_use]
+    pub fn counts(&self) -> Vec<Arc<cored_metrics::Peer>> {
+        self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
+    }
+
+    /// Called several times a second. On core 0, forwards any newer membership to the engine and
+    /// periodically pings the peers.
+    pub fn tick(&mut self) {
+        let Some(setup) = self.setup.as_ref().filter(|setup| setup.core == 0) else { return };
+        setup.list.offer_received(&setup.events);
+        if self.pinged.is_none_or(|last| last.elapsed() >= PING_INTERVAL) {
+            self.pinged = Some(Instant::now());
+            self.to.iter_mut().for_each(Outgoing::ping);
+        }
+    }
+
+    /// A peer's URLs. Only core 0 knows those of peers added after startup.
+    #[must_use]
+    pub fn urls(&self, member: u64) -> Vec<String> {
+        let peers = self.setup.iter().flat_map(|setup| &setup.peers);
+        peers.filter(|peer| peer.id == member).flat_map(Peer::urls).collect()
+    }
+
+    /// Sets the cluster version. From now on, all messages must be readable by that release.
+    pub fn set_version(&mut self, version: Release) {
+        if self.version != version {
+            self.version = version;
+            self.to.iter_mut().for_each(|to| to.version = version);
+            self.setup.iter().for_each(|setup| setup.list.set_version(version));
+        }
+    }
+
+    /// Applies a new membership. Called on core 0, which notifies the other cores.
+    pub fn configure(&mut self, configuration: &Configuration) {
+        let Some(LinksSetup { own, tls, events, list, peers, .. }) = &mut self.setup else {
+            return;
+        };
+        list.get().clone_from(configuration);
+        let members = &configuration.members;
+        for peer in &*peers {
+            peer.update(members.iter().find(|member| member.id == peer.id));
+        }
+        for to in &self.to {
+            let is_known = members.iter().any(|member| member.id == to.member);
+            to.counts.is_known.set(is_known.into());
+        }
+        for member in members {
+            if member.id == own.from || peers.iter().any(|peer| peer.id == member.id) {
+                continue;
+            }
+            let (peer, connector) = Peer::new(member, *own, tls, list, events);
+            // The cores must learn of the new member before they receive connections to it.
+            events.joined(&peer);
+            peers.push(peer);
+            if let Err(error) = connector.start() {
+                tracing::error!(%error, "cannot start the thread that connects to a new member");
+            }
+        }
+    }
+
+    /// Sends a turn's messages without blocking. If a request cannot be sent, [`Links::take`]
+    /// yields an error response for it. Other messages that cannot be sent are dropped.
+    pub fn send(&mut self, messages: &mut Vec<(u64, PeerMessage)>) {
+        let Some(setup) = &self.setup else { return messages.clear() };
+        for (member, message) in messages.drain(..) {
+            if let Some(to) = self.to.iter_mut().find(|to| to.member == member) {
+                self.unsent.extend(to.push(message).map(|unsent| (member, unsent)));
+            }
+        }
+        for to in &mut self.to {
+            if let Err(error) = to.flush() {
+                setup.end(to, &error);
+            }
+        }
+    }
+
+    /// Broadcasts newly issued auth tokens along with this turn's messages.
+    pub fn send_logins(&mut self, logins: &[Login]) {
+        for login in logins {
+            for to in &mut self.to {
+                // Only requests are returned if they cannot be sent.
+                let _ = to.push(PeerMessage::Login(login.clone()));
+            }
+        }
+    }
+
+    /// Ready if [`Links::take`] has input. Messages are read only if `reads` is set.
+    pub fn poll_arrived(&mut self, cx: &mut Context<'_>, reads: bool) -> Poll<()> {
+        let Some(setup) = &self.setup else { return Poll::Pending };
+        for to in &mut self.to {
+            if let Err(error) = to.poll(cx) {
+                setup.end(to, &error);
+            }
+        }
+        let mut arrived = self.wants_turn();
+        for from in self.from.iter_mut().filter(|_| reads) {
+            arrived |= from.poll(cx).is_ready();
+        }
+        // Poll this last, because the calls above add an event when a connection closes.
+        arrived |= setup.events.poll(setup.core, cx.waker()).is_ready();
+        if arrived { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Whether there is pending input that will not wake the core.
+    #[must_use]
+    pub fn wants_turn(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
+    /// Passes all pending inputs to `visit`.
+    pub fn take(&mut self, mut visit: impl FnMut(Input)) {
+        let Some(setup) = &self.setup else { return };
+        let to = &mut self.to;
+        self.from.retain_mut(|from| {
+            let member = from.member;
+            let taken = from.take(&setup.own, |message| match message {
+                PeerMessage::Ping(number) => {
+                    let to = to.iter_mut().find(|to| to.member == member);
+                    to.map(|to| to.push(PeerMessage::Pong(number)));
+                }
+                PeerMessage::Pong(number) => {
+                    let to = to.iter_mut().find(|to| to.member == member);
+                    to.into_iter().for_each(|to| to.ponged(number));
+                }
+                message => visit(Input::Peer(member, message)),
+            });
+            if let Err(error) = &taken {
+                if error.kind() == io::ErrorKind::InvalidData {
+                    let member = setup.named(member);
+                    tracing::error!(member, %error, "a member has sent an invalid message; closed its connection");
+                }
+                setup.lost(member, error);
+            }
+            taken.is_ok()
+        });
+        for event in setup.events.take(setup.core) {
+            match event {
+                Event::Joined(peer) => self.to.push(Outgoing::new(&peer, self.version)),
+                Event::Connected(member, connection) => {
+                    let to = self.to.iter_mut().find(|to| to.member == member);
+                    let to = to.expect("a member is known before it is connected");
+                    match to.connect(connection) {
+                        Ok(()) => setup.log_connected(member),
+                        Err(error) => setup.end(to, &error),
+                    }
+                }
+                Event::Accepted(member, core, connection) => {
+                    // The peer reconnected because the previous connection closed, which this side
+                    // might not notice until much later.
+                    self.from.retain(|from| {
+                        let is_replaced = (from.member, from.core) == (member, core);
+                        if is_replaced {
+                            setup.lost(member, &io::ErrorKind::ConnectionReset.into());
+                        }
+                        !is_replaced
+                    });
+                    // A member that has just joined can connect before `Event::Joined`.
+                    let to = self.to.iter().find(|to| to.member == member);
+                    to.into_iter().for_each(Outgoing::is_there);
+                    let counts = to.map(|to| Arc::clone(&to.counts));
+                    let counts =
+                        counts.unwrap_or_else(|| Arc::new(cored_metrics::Peer::new(member)));
+                    match Incoming::new(core, connection, counts) {
+                        Ok(from) => self.from.push(from),
+                        Err(error) => setup.lost(member, &error),
+                    }
+                }
+                Event::Members(member, configuration) => {
+                    visit(Input::Peer(member, PeerMessage::Members(configuration)));
+                }
+                Event::Mark(member, mark) => visit(Input::Mark { member, mark }),
+                Event::Release(member, release) => visit(Input::Release { member, release }),
+                Event::Replaced(by) => self.refused_by = Some(by),
+                Event::Disconnected(member) => {
+                    let to = self.to.iter_mut().filter(|to| to.member == member);
+                    let unsent =
+                        to.flat_map(Outgoing::take_waiting_requests).map(|unsent| (member, unsent));
+                    // These requests were definitely not executed. They must precede `PeerGone`,
+                    // after which the engine assumes that any outstanding request may have been
+                    // executed.
+                    unsent.for_each(|unsent| visit(refused(unsent)));
+                    visit(Input::PeerGone(member));
+                }
+            }
+        }
+        self.unsent.drain(..).for_each(|unsent| visit(refused(unsent)));
+    }
+}
+
+/// The error response for an unsent request.
+fn refused((member, (asker, error)): (u64, Unsent)) -> Input {
+    Input::Peer(member, PeerMessage::Answered { asker, answer: Err(error) })
+}
+
+impl LinksSetup {
+    /// Logs a new outgoing connection. All cores connect together, so only core 0 logs connects and
+    /// disconnects.
+    fn log_connected(&self, member: u64) {
+        if self.core == 0 {
+            tracing::info!(member = self.named(member), "connected to a member");
+        }
+    }
+
+    fn named(&self, member: u64) -> String {
+        let peer = self.peers.iter().find(|peer| peer.id == member);
+        peer.map_or_else(|| format!("{member:016x}"), Peer::name)
+    }
+
+    /// Handles the loss of an outgoing connection.
+    fn end(&self, to: &mut Outgoing, error: &io::Error) {
+        if self.core == 0 {
+            let member = self.named(to.member);
+            tracing::warn!(member, %error, "lost the connection to a member");
+        }
+        to.disconnect(self.core);
+        self.lost(to.member, error);
+    }
+
+    /// Notifies all cores of a closed connection, since any of them may be waiting for a lost
+    /// message.
+    fn lost(&self, member: u64, error: &io::Error) {
+        let peer = format!("{member:016x}");
+        tracing::debug!(peer, core = self.core, %error, "a connection with a member closed");
+        self.events.disconnected(member);
+    }
+}
+
+impl Drop for Links {
+    /// The whole member exits when a core stops, so stop accepting connections.
+    fn drop(&mut self) {
+        if let Some(setup) = &self.setup {
+            setup.listening.close();
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Accepts connections from peers.
+//!
+//! Each listening socket has a thread. Each new connection gets another, which exchanges hellos and
+//! hands the connection to a core. With TLS, [`Handshakes`] runs first. It prioritizes members'
+//! addresses, so that strangers can neither delay nor abort their handshakes.
+//!
+//! Anyone can connect, so every stage is bounded:
+//!
+//! ```text
+//! TLS handshake   5 s    HANDSHAKES_MAX; beyond that, evicts one from the busiest address
+//! hellos          2 s    GREETING_MAX; likewise
+//! checkpoint      20 s without progress    COPIES_MAX; likewise, from the busiest member
+//! messages        one connection per peer core, up to CORES_MAX; a new one replaces the old
+//! ```
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd as _;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use cored_net::fair_queue::Source;
+use cored_net::tls::{self, Handshakes, Priority, Session};
+
+use super::checkpoint::{self, CheckpointSource};
+use super::events::EventQueues;
+use super::hello::{Error, Hello};
+use super::join;
+use super::member_list::MemberList;
+use super::served::{Place, Served};
+use super::socket::{Connection, HANDSHAKE_WITHIN};
+
+/// Maximum number of concurrent hello exchanges.
+const GREETING_MAX: usize = 64;
+
+/// Maximum number of concurrent checkpoint transfers. A peer needs only one.
+const COPIES_MAX: usize = 16;
+
+/// Maximum number of cores a peer may have.
+const CORES_MAX: u16 = 1024;
+
+/// Maximum number of concurrent TLS handshakes.
+const HANDSHAKES_MAX: usize = 512;
+
+/// Delay before accepting again after running out of file descriptors, memory or threads.
+const EXHAUSTED_WAIT: Duration = Duration::from_millis(100);
+
+/// Placeholder member ID until the hello has arrived.
+const UNKNOWN: u64 = 0;
+
+/// [`Listening::last_errors`] is cleared when it reaches this size.
+const LAST_ERRORS_MAX: usize = 1000;
+
+/// Upper bound on the file descriptors used by connections not yet handed to a core. A connection
+/// with a thread needs two, plus one for an open checkpoint file.
+pub(super) fn files_max(listeners: &[Listener]) -> usize {
+    if listeners.is_empty() {
+        return 0;
+    }
+    let secure = listeners.iter().filter(|listener| listener.tls.is_some()).count();
+    secure * HANDSHAKES_MAX + 2 * GREETING_MAX + 3 * COPIES_MAX
+}
+
+/// A socket that accepts peer connections.
+#[derive(Debug)]
+pub struct Listener {
+    /// Already bound and listening.
+    pub socket: TcpListener,
+    /// `None` for plaintext.
+    pub tls: Option<tls::Server>,
+}
+
+/// State shared by the accept threads.
+#[derive(Debug)]
+pub(super) struct Listening {
+    own: Hello,
+    list: Arc<MemberList>,
+    events: Arc<EventQueues>,
+    sockets: Vec<TcpListener>,
+    checkpoints: Arc<dyn CheckpointSource>,
+    is_closed: AtomicBool,
+    greeting: Arc<Served<Source>>,
+    /// Checkpoint transfers, by requesting member ID.
+    copies: Arc<Served<u64>>,
+    /// The latest session of each peer.
+    sessions: Mutex<HashMap<u64, u64>>,
+    /// The last error logged per address and member, to suppress duplicates.
+    last_errors: Mutex<HashMap<(IpAddr, u64), String>>,
+}
+
+impl Listening {
+    /// Spawns the accept threads.
+    pub(super) fn start(
+        own: Hello,
+        list: &Arc<MemberList>,
+        events: &Arc<EventQueues>,
+        listeners: Vec<Listener>,
+        checkpoints: Arc<dyn CheckpointSource>,
+    ) -> io::Result<Arc<Listening>> {
+        let (sockets, servers): (Vec<_>, Vec<_>) =
+            listeners.into_iter().map(|Listener { socket, tls }| (socket, tls)).unzip();
+        let listening = Arc::new(Listening {
+            own,
+            list: Arc::clone(list),
+            events: Arc::clone(events),
+            sockets,
+            checkpoints,
+            is_closed: AtomicBool::new(false),
+            greeting: Served::new(GREETING_MAX),
+            copies: Served::new(COPIES_MAX),
+            sessions: Mutex::default(),
+            last_errors: Mutex::default(),
+        });
+        for (number, server) in servers.into_iter().enumerate() {
+            let start = |server| Handshakes::start(server, HANDSHAKE_WITHIN, HANDSHAKES_MAX);
+            let handshakes = server.map(start).transpose()?;
+            let listening = Arc::clone(&listening);
+            let accept = move || listening.accept(number, handshakes.as_ref());
+            thread::Builder::new().name("accept-peers".into()).spawn(accept)?;
+        }
+        Ok(listening)
+    }
+
+    /// Stops listening, so that peers notice this member is shutting down.
+    pub(super) fn close(&self) {
+        if !self.is_closed.swap(true, SeqCst) {
+            for socket in &self.sockets {
+                // SAFETY: the descriptor is open. On a listening socket, this also interrupts a
+                // blocked `accept`.
+                unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RD) };
+            }
+        }
+    }
+
+    /// Accepts connections until the socket is closed, which also aborts pending handshakes.
+    fn accept(self: &Arc<Listening>, number: usize, handshakes: Option<&Handshakes>) {
+        loop {
+            let accepted = self.sockets[number].accept();
+            if self.is_closed.load(SeqCst) {
+                return;
+            }
+            // A dual-stack socket reports an IPv4 peer as `::ffff:10.0.0.1`.
+            let canonical =
+                |from: SocketAddr| SocketAddr::new(from.ip().to_canonical(), from.port());
+            let accepted = accepted.map(|(socket, from)| (socket, canonical(from)));
+            let started = match (accepted, handshakes) {
+                (Ok((socket, from)), None) => self.start_greeting(socket, None, from),
+                (Ok((socket, from)), Some(handshakes)) => {
+                    let listening = Arc::clone(self);
+                    let done = move |socket, outcome| listening.secured(socket, outcome, from);
+                    let is_member = self.list.is_address(from.ip());
+                    let priority = if is_member { Priority::Normal } else { Priority::Low };
+                    handshakes.accept(socket, priority, false, Box::new(done));
+                    Ok(())
+                }
+                (Err(error), _) => Err(error),
+            };
+            if let Err(error) = started {
+                warn_of_exhaustion(&error);
+                thread::sleep(EXHAUSTED_WAIT);
+            }
+        }
+    }
+
+    /// Continues after the TLS handshake.
+    fn secured(
+        self: &Arc<Listening>,
+        socket: TcpStream,
+        outcome: io::Result<Option<Box<Session>>>,
+        from: SocketAddr,
+    ) {
+        match outcome.map(|session| self.start_greeting(socket, session, from)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => warn_of_exhaustion(&error),
+            Err(error) => self.tell(from.ip(), UNKNOWN, Some(error.into())),
+        }
+    }
+
+    fn start_greeting(
+        self: &Arc<Listening>,
+        socket: TcpStream,
+        session: Option<Box<Session>>,
+        from: SocketAddr,
+    ) -> io::Result<()> {
+        let place = self.greeting.add(from.ip().into(), &socket)?;
+        let listening = Arc::clone(self);
+        let greet = move || {
+            let mut member = UNKNOWN;
+            let greeted = listening.greet(socket, session, place, &mut member);
+            listening.tell(from.ip(), member, greeted.err());
+        };
+        thread::Builder::new().name("greet-peer".into()).spawn(greet).map(drop)
+    }
+
+    /// Exchanges hellos and hands the connection to a core. Sets `member` to the peer's ID.
+    fn greet(
+        &self,
+        socket: TcpStream,
+        session: Option<Box<Session>>,
+        place: Place<Source>,
+        member: &mut u64,
+    ) -> Result<(), Error> {
+        let mut connection = Connection::new(socket, session)?;
+        let theirs = connection.receive_hello()?;
+        if theirs.core == join::JOIN {
+            let known = self.list.get().clone();
+            let own = self.own.with(&known, self.list.version());
+            return join::answer(connection, &own, &theirs, &known);
+        }
+        *member = theirs.from;
+        let (own, checked) = {
+            let list = self.list.get();
+            let own = self.own.with(&list, self.list.version());
+            (own, own.check(&theirs, &list))
+        };
+        let verdict = checked.err().map_or(0, |refusal| refusal as u8);
+        let own = Hello { to: theirs.from, verdict, ..own };
+        connection.send_hello(&own)?;
+        self.list.tell(&theirs, checked, &self.events);
+        let has_list = theirs.core < CORES_MAX && (checked.is_ok() || own.is_unknown_member());
+        let exchanged = has_list.then(|| self.list.exchange(&mut connection, &own, &theirs));
+        checked?;
+        exchanged.transpose()?;
+        if theirs.core == checkpoint::CHECKPOINT {
+            let _place = self.copies.add(theirs.from, &connection.tcp)?;
+            drop(place);
+            return Ok(checkpoint::answer(connection, &theirs, &*self.checkpoints)?);
+        }
+        if theirs.core >= CORES_MAX {
+            return Err(Error::NotAHello);
+        }
+        connection.prepare_for_core()?;
+        // From here on, the connection must not be evicted to make room for others.
+        drop(place);
+        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = sessions.insert(theirs.from, theirs.session);
+        if known.is_some_and(|session| session != theirs.session) {
+            // The peer has restarted, so requests sent to it earlier are lost.
+            self.events.disconnected(theirs.from);
+        }
+        self.events.accepted(theirs.from, theirs.core, connection);
+        Ok(())
+    }
+
+    fn tell(&self, address: IpAddr, member: u64, error: Option<Error>) {
+        let mut last_errors = self.last_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let from = (address, member);
+        let Some(error) = error else {
+            last_errors.remove(&from);
+            last_errors.remove(&(address, UNKNOWN));
+            return;
+        };
+        if let Error::Io(error) = &error
+            && !is_refusal(error)
+        {
+            // Not a warning, because port scans and health checks look like this.
+            tracing::debug!(%address, %error, "a connection closed before its hello");
+            return;
+        }
+        let text = error.to_string();
+        if last_errors.get(&from) != Some(&text) {
+            let peer = format!("{member:016x}");
+            tracing::warn!(%address, peer, error = text, "rejected a connection from a member");
+            if last_errors.len() >= LAST_ERRORS_MAX {
+                last_errors.clear();
+            }
+            last_errors.insert(from, text);
+        }
+    }
+}
+
+fn warn_of_exhaustion(error: &io::Error) {
+    tracing::warn!(%error, "cannot accept a connection from a member");
+}
+
+/// Whether TLS rejected the peer, for example for its certificate, as opposed to a socket error.
+fn is_refusal(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::Other)
+}

@@ -1,0 +1,433 @@
+//! The sending side of a core's connection to one peer. Messages are batched into frames and
+//! buffered until the socket accepts them.
+//!
+//! To bound memory, messages to a slow, stalled or unreachable peer are shed:
+//!
+//! ```text
+//! unsent bytes             log entries    responses  requests    all others
+//! up to UNSENT_BYTES_MAX   sent           sent       sent        sent
+//! up to ASKED_BYTES_MAX    dropped        sent       sent        sent
+//! up to STUCK_BYTES_MAX    dropped        sent       rejected    dropped
+//! more                     the connection is closed, and everything unsent is dropped
+//!
+//! without a connection     dropped        wait       wait        dropped
+//! up to ASKED_BYTES_MAX
+//! more                     dropped        dropped    rejected    dropped
+//! ```
+//!
+//! The largest unsent message does not count against `REQUEST_BACKLOG_BYTES_MAX` and `STUCK_BYTES_MAX`,
+//! because it can exceed them by itself.
+//!
+//! The engine resends dropped messages.
+
+use std::io::{self, Write as _};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use bytes::BytesMut;
+use cored_engine::codec;
+use cored_engine::lane::{Committed, Cut};
+use cored_engine::request::Error;
+use cored_engine::{Asker, PeerMessage};
+use cored_net::runtime::Stream;
+use cored_net::tls::Session;
+use cored_store::format_version::Release;
+use cored_store::txn::Refusal;
+
+use super::connect::{Noticed, Peer};
+use super::frame;
+use super::socket::Connection;
+
+/// A frame is closed once it exceeds this size, so that the receiver can start processing it.
+const FRAME_BYTES: usize = 1 << 20;
+
+/// Larger messages are not sent. The largest are log entries: a turn's records, plus one that
+/// writes up to [`REQUEST_BYTES_MAX`](cored_store::sizes::REQUEST_BYTES_MAX).
+const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
+
+/// A larger response is replaced by an error. Only lists of leases or of a lease's keys can exceed
+/// this.
+pub(super) const ANSWER_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
+
+/// With this much unsent, the peer is considered slow and is sent no more log entries.
+const UNSENT_BYTES_MAX: usize = 8 << 20;
+
+/// With this much unsent, the peer is sent no more requests. One core's clients cannot have this
+/// much in flight, because large requests reserve memory, so a heavy writer cannot get other
+/// clients' requests rejected. Small in tests.
+const REQUEST_BACKLOG_BYTES_MAX: usize = if cfg!(test) { UNSENT_BYTES_MAX } else { 96 << 20 };
+
+/// With this much unsent, the connection is closed. Only responses can get this far, and one core's
+/// clients cannot await this much, because they reserve response memory up front. Small in tests.
+const STUCK_BYTES_MAX: usize = if cfg!(test) { 24 << 20 } else { 384 << 20 };
+
+/// Memory overhead of a queued message, on top of its encoding.
+const QUEUED_OVERHEAD_BYTES: usize = 64;
+
+/// An empty buffer with a larger capacity than this is freed.
+const SPARE_BYTES_MAX: usize = 2 * FRAME_BYTES;
+
+pub(super) struct Outgoing {
+    pub(super) member: u64,
+    /// See [`Links::set_version`](super::Links::set_version).
+    pub(super) version: Release,
+    pub(super) counts: Arc<cored_metrics::Peer>,
+    /// Channel to the connector thread.
+    noticed: Sender<Noticed>,
+    socket: Option<Socket>,
+    /// Requests and responses queued until there is a connection.
+    waiting: Vec<Waiting>,
+    waiting_bytes: usize,
+    /// Encoded frames. Those before `sealed` are ready for the socket, and encrypted if TLS is in
+    /// use.
+    out: Vec<u8>,
+    sealed: usize,
+    sent: usize,
+    /// The size of the largest message since `out` was last empty; 0 if none was above
+    /// [`UNSENT_BYTES_MAX`].
+    largest_bytes: usize,
+    /// The offset of the last frame, while it still accepts messages.
+    open: Option<usize>,
+    /// The latest ping's number and, until its pong arrives, its send time.
+    ping: (u64, Option<Instant>),
+}
+
+/// An encoded request or response.
+struct Waiting {
+    /// Set for requests.
+    asker: Option<Asker>,
+    message: Vec<u8>,
+}
+
+/// A socket with two handles. `stream` is registered with the executor, which reports when it
+/// becomes writable or closes. `direct` writes without involving the executor.
+struct Socket {
+    stream: Stream,
+    direct: TcpStream,
+    session: Option<Box<Session>>,
+}
+
+/// A request that was not sent, and the error for its client.
+pub(super) type Unsent = (Asker, Error);
+
+impl Outgoing {
+    pub(super) fn new(peer: &Peer, version: Release) -> Outgoing {
+        Outgoing {
+            member: peer.id,
+            version,
+            counts: Arc::new(cored_metrics::Peer::new(peer.id)),
+            noticed: peer.noticed.clone(),
+            socket: None,
+            waiting: Vec::new(),
+            waiting_bytes: 0,
+            out: Vec::new(),
+            sealed: 0,
+            sent: 0,
+            largest_bytes: 0,
+            open: None,
+            ping: (0, None),
+        }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.socket.is_some()
+    }
+
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.out.len() - self.sent
+    }
+
+    /// Switches to a new connection and sends the queued messages.
+    pub(super) fn connect(&mut self, connection: Connection) -> io::Result<()> {
+        let Connection { tcp, session, .. } = connection;
+        let direct = tcp.try_clone()?;
+        self.forget();
+        self.socket = Some(Socket { stream: Stream::new(tcp)?, direct, session });
+        self.counts.is_connected.set(1);
+        for Waiting { message, .. } in std::mem::take(&mut self.waiting) {
+            self.append(|out| {
+                out.extend_from_slice(&message);
+                true
+            });
+        }
+        self.waiting_bytes = 0;
+        self.flush()
+    }
+
+    /// Drops the closed connection and requests a new one. Messages already written may have
+    /// arrived, so they are never resent.
+    pub(super) fn disconnect(&mut self, core: u16) {
+        if self.socket.take().is_some() {
+            self.counts.disconnected.add(1);
+        }
+        self.counts.is_connected.set(0);
+        self.forget();
+        // This fails only if the connector thread has stopped, because the peer was removed or the
+        // process is exiting.
+        let _ = self.noticed.send(Noticed::Ended(core));
+    }
+
+    /// Called when the peer has connected to us. If we are disconnected, dials it immediately.
+    pub(super) fn is_there(&self) {
+        if !self.is_connected() {
+            // See `disconnect`.
+            let _ = self.noticed.send(Noticed::IsThere);
+        }
+    }
+
+    fn forget(&mut self) {
+        (self.out, self.sealed, self.sent, self.open) = (Vec::new(), 0, 0, None);
+        self.largest_bytes = 0;
+        self.ping.1 = None;
+    }
+
+    /// Removes and returns the queued requests, after a connection closed or could not be opened.
+    pub(super) fn take_waiting_requests(&mut self) -> Vec<Unsent> {
+        let mut unsent = Vec::new();
+        let bytes = &mut self.waiting_bytes;
+        self.waiting.retain(|Waiting { asker, message }| {
+            if let Some(asker) = asker {
+                // The request was not executed, so the engine can send it to the next leader.
+                unsent.push((*asker, Error::NoLeader));
+                *bytes -= message.len() + QUEUED_OVERHEAD_BYTES;
+            }
+            asker.is_none()
+        });
+        unsent
+    }
+
+    /// Buffers a message until the end of the turn. Returns the message if it is a request that
+    /// cannot be sent.
+    pub(super) fn push(&mut self, message: PeerMessage) -> Option<Unsent> {
+        let asker = match &message {
+            PeerMessage::Forward { asker, .. } => Some(*asker),
+            _ => None,
+        };
+        if self.try_push(message) {
+            return None;
+        }
+        self.counts.sent_failures.add(1);
+        asker.map(|asker| (asker, Error::TooManyRequests))
+    }
+
+    /// Returns whether the message will be sent. See the table in the module documentation.
+    fn try_push(&mut self, message: PeerMessage) -> bool {
+        if !self.is_connected() {
+            return self.wait(&message);
+        }
+        if self.unsent_bytes() >= UNSENT_BYTES_MAX {
+            // The backlog may all be from this turn, with room in the socket. An error can be
+            // ignored, since the flush at the end of the turn will fail too.
+            let _ = self.flush();
+        }
+        let unsent_bytes_max = match &message {
+            PeerMessage::Answered { .. } => usize::MAX,
+            PeerMessage::SendEntries { .. } => UNSENT_BYTES_MAX,
+            PeerMessage::Raft(_, message) if !message.entries.is_empty() => UNSENT_BYTES_MAX,
+            _ => REQUEST_BACKLOG_BYTES_MAX + self.largest_bytes,
+        };
+        match message {
+            _ if self.unsent_bytes() >= unsent_bytes_max => false,
+            PeerMessage::SendEntries { lane, term, mut previous, mut entries, last } => {
+                // This can be the lane's entire retained log, so split it into parts that are each
+                // a valid response.
+                let version = self.version;
+                let mut send = |previous, entries| {
+                    let part = PeerMessage::SendEntries { lane, term, previous, entries, last };
+                    self.append(|out| encode(out, &part, version))
+                };
+                while let Some(count) = first_part(&entries) {
+                    let rest = entries.split_off(count);
+                    let Committed { index, term: of, .. } = entries[count - 1];
+                    send(previous, entries);
+                    (previous, entries) = (Cut { index, term: of }, rest);
+                }
+                send(previous, entries)
+            }
+            _ => {
+                let version = self.version;
+                self.append(|out| encode(out, &message, version))
+            }
+        }
+    }
+
+    /// Queues a request or response until there is a connection. Returns whether it was queued.
+    fn wait(&mut self, message: &PeerMessage) -> bool {
+        let asker = match message {
+            PeerMessage::Forward { asker, .. } => Some(*asker),
+            PeerMessage::Answered { .. } => None,
+            _ => return false,
+        };
+        if self.waiting_bytes >= REQUEST_BACKLOG_BYTES_MAX {
+            return false;
+        }
+        let mut encoded = Vec::new();
+        let can_be_sent = encode(&mut encoded, message, self.version);
+        if can_be_sent {
+            self.waiting_bytes += encoded.len() + QUEUED_OVERHEAD_BYTES;
+            self.waiting.push(Waiting { asker, message: encoded });
+        }
+        can_be_sent
+    }
+
+    /// Starts a round-trip time measurement.
+    pub(super) fn ping(&mut self) {
+        if self.is_connected() {
+            let number = self.ping.0 + 1;
+            self.ping = (number, Some(Instant::now()));
+            self.push(PeerMessage::Ping(number));
+        }
+    }
+
+    /// Handles a pong.
+    pub(super) fn ponged(&mut self, number: u64) {
+        if number == self.ping.0
+            && let Some(sent) = self.ping.1.take()
+        {
+            self.counts.round_trip.observe(sent.elapsed());
+        }
+    }
+
+    /// Appends a message to the open frame. `encode` returns whether it can be sent.
+    fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
+        let open = *self.open.get_or_insert_with(|| frame::begin(&mut self.out));
+        let from = self.out.len();
+        let can_be_sent = encode(&mut self.out);
+        if self.out.len() - from > UNSENT_BYTES_MAX {
+            self.largest_bytes = self.largest_bytes.max(self.out.len() - from);
+        }
+        if self.out.len() - open > FRAME_BYTES {
+            self.end_frame();
+        }
+        can_be_sent
+    }
+
+    fn end_frame(&mut self) {
+        if let Some(open) = self.open.take() {
+            frame::end(&mut self.out, open);
+        }
+    }
+
+    /// Writes as much as the socket accepts without blocking. Fails if the connection has closed,
+    /// or must be closed because the peer is not reading.
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        self.end_frame();
+        let Some(Socket { direct, session, .. }) = &mut self.socket else { return Ok(()) };
+        if let Some(session) = session
+            && self.sealed < self.out.len()
+        {
+            let mut sealed = Vec::new();
+            session.seal(&self.out[self.sealed..], &mut sealed)?;
+            self.out.truncate(self.sealed);
+            self.out.extend_from_slice(&sealed);
+        }
+        self.sealed = self.out.len();
+        while self.sent < self.out.len() {
+            match direct.write(&self.out[self.sent..]) {
+                Ok(count) => {
+                    self.sent += count;
+                    self.counts.sent_bytes.add(count as u64);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        self.tidy();
+        if self.unsent_bytes() > STUCK_BYTES_MAX + self.largest_bytes {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the member does not read"));
+        }
+        Ok(())
+    }
+
+    fn tidy(&mut self) {
+        if self.sent == self.out.len() {
+            self.out.clear();
+            (self.sealed, self.sent, self.largest_bytes) = (0, 0, 0);
+            if self.out.capacity() > SPARE_BYTES_MAX {
+                self.out = Vec::new();
+            }
+        } else if self.sent > self.out.len() / 2 {
+            self.out.drain(..self.sent);
+            self.sealed -= self.sent;
+            self.sent = 0;
+        }
+    }
+
+    /// Resumes sending when the socket becomes writable. Fails if the connection has closed. Either
+    /// event wakes `cx`.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let Some(socket) = &mut self.socket else { return Ok(()) };
+        while self.sent < self.sealed {
+            match socket.stream.poll_write(cx, &self.out[self.sent..self.sealed]) {
+                Poll::Ready(count) => {
+                    let count = count?;
+                    self.sent += count;
+                    self.counts.sent_bytes.add(count as u64);
+                }
+                Poll::Pending => break,
+            }
+        }
+        if let Poll::Ready(end) = socket.poll_end(cx) {
+            return Err(end);
+        }
+        self.tidy();
+        Ok(())
+    }
+}
+
+impl Socket {
+    /// Ready with the reason once the connection has closed. The peer sends only TLS control
+    /// records in this direction, so reading anything else counts as a close.
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        let mut received = [0; 128];
+        loop {
+            let count = match ready!(self.stream.poll_read(cx, &mut received)) {
+                Ok(count) => count,
+                Err(error) => return Poll::Ready(error),
+            };
+            if let Some(session) = self.session.as_mut().filter(|_| count > 0) {
+                let mut plain = BytesMut::new();
+                match session.open(&received[..count], &mut plain) {
+                    Ok(()) if plain.is_empty() && !session.has_peer_closed() => continue,
+                    Ok(()) => {}
+                    Err(error) => return Poll::Ready(error),
+                }
+            }
+            return Poll::Ready(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
+
+/// Appends a message, replacing an oversized response with an error. Returns false, and appends
+/// nothing, if the message cannot be sent.
+fn encode(out: &mut Vec<u8>, message: &PeerMessage, version: Release) -> bool {
+    let from = out.len();
+    codec::encode(out, message, version);
+    let bytes = out.len() - from;
+    if let PeerMessage::Answered { asker, .. } = message
+        && bytes > ANSWER_BYTES_MAX
+    {
+        out.truncate(from);
+        let answer = Err(Refusal::TooLong.into());
+        codec::encode(out, &PeerMessage::Answered { asker: *asker, answer }, version);
+    } else if bytes > MESSAGE_BYTES_MAX {
+        out.truncate(from);
+        return false;
+    }
+    true
+}
+
+/// How many entries fill about one frame, or `None` if they all fit.
+fn first_part(entries: &[Committed]) -> Option<usize> {
+    let mut bytes = 0;
+    let ends = |entry: &Committed| {
+        bytes += entry.data.len();
+        bytes > FRAME_BYTES
+    };
+    let count = entries.iter().position(ends)? + 1;
+    (count < entries.len()).then_some(count)
+}

@@ -1,0 +1,150 @@
+//! Blocking peer connections: socket options, TLS and the hello exchange. Most are handed to a core
+//! afterwards.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::AsRawFd as _;
+use std::time::{Duration, Instant};
+
+use cored_config::tls::Tls;
+use cored_net::tls::{self, Session};
+
+use super::hello::{Error, HELLO_BYTES, HELLO_WITHIN, Hello};
+
+/// Timeout for a TLS handshake.
+pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+
+/// The kernel closes a connection if data or keepalive probes go unacknowledged for this long.
+const USER_TIMEOUT_MS: libc::c_int = 5_000;
+
+/// TCP keepalive idle time and probe interval.
+const KEEPALIVE_S: libc::c_int = 5;
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) tcp: TcpStream,
+    pub(super) session: Option<Box<Session>>,
+    /// Deadline for all reads and writes. If `None`, only the socket's timeouts apply.
+    deadline: Option<Instant>,
+}
+
+impl Connection {
+    /// Prepares a socket for the exchange of hellos.
+    pub(super) fn new(tcp: TcpStream, session: Option<Box<Session>>) -> io::Result<Connection> {
+        tcp.set_nodelay(true)?;
+        set(&tcp, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
+        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, KEEPALIVE_S)?;
+        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, KEEPALIVE_S)?;
+        // This option overrides the limit for the number of probes.
+        set(&tcp, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS)?;
+        Ok(Connection { tcp, session, deadline: Some(Instant::now() + HELLO_WITHIN) })
+    }
+
+    /// Performs the client side of the TLS handshake with `host`. The files of `tls` are reloaded
+    /// for every connection.
+    pub(super) fn secure(&mut self, tls: &Tls, host: &str) -> Result<(), Error> {
+        let config = tls::member(tls)?;
+        let deadline = Some(Instant::now() + HANDSHAKE_WITHIN);
+        self.session = Some(tls::connect(config, host, &mut Timed { tcp: &self.tcp, deadline })?);
+        self.deadline = Some(Instant::now() + HELLO_WITHIN);
+        Ok(())
+    }
+
+    pub(super) fn send_hello(&mut self, hello: &Hello) -> io::Result<()> {
+        self.write_all(&hello.encode())
+    }
+
+    pub(super) fn receive_hello(&mut self) -> Result<Hello, Error> {
+        let mut bytes = [0; HELLO_BYTES];
+        self.read_exact(&mut bytes)?;
+        Hello::decode(&bytes)
+    }
+
+    /// Replaces the deadline with a timeout of `silence` for each read and write.
+    pub(super) fn allow_silence(&mut self, silence: Duration) -> io::Result<()> {
+        self.deadline = None;
+        self.tcp.set_read_timeout(Some(silence))?;
+        self.tcp.set_write_timeout(Some(silence))
+    }
+
+    /// Makes the socket non-blocking, for use by a core.
+    pub(super) fn prepare_for_core(&self) -> io::Result<()> {
+        self.tcp.set_read_timeout(None)?;
+        self.tcp.set_write_timeout(None)?;
+        self.tcp.set_nonblocking(true)
+    }
+}
+
+impl Read for Connection {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut socket = Timed { tcp: &self.tcp, deadline: self.deadline };
+        match &mut self.session {
+            Some(session) => session.read(&mut socket, buffer),
+            None => socket.read(buffer),
+        }
+    }
+}
+
+impl Write for Connection {
+    /// With TLS, all of `bytes` is written.
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut socket = Timed { tcp: &self.tcp, deadline: self.deadline };
+        let Some(session) = &mut self.session else { return socket.write(bytes) };
+        let mut sealed = Vec::new();
+        session.seal(bytes, &mut sealed)?;
+        socket.write_all(&sealed)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A blocking socket whose reads and writes fail at the deadline.
+struct Timed<'a> {
+    tcp: &'a TcpStream,
+    deadline: Option<Instant>,
+}
+
+impl Timed<'_> {
+    fn limit(&self, set: fn(&TcpStream, Option<Duration>) -> io::Result<()>) -> io::Result<()> {
+        let Some(deadline) = self.deadline else { return Ok(()) };
+        match deadline.saturating_duration_since(Instant::now()) {
+            Duration::ZERO => Err(ErrorKind::TimedOut.into()),
+            left => set(self.tcp, Some(left)),
+        }
+    }
+}
+
+impl Read for Timed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.limit(TcpStream::set_read_timeout)?;
+        self.tcp.read(buffer).map_err(timed_out)
+    }
+}
+
+impl Write for Timed<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.limit(TcpStream::set_write_timeout)?;
+        self.tcp.write(bytes).map_err(timed_out)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A blocking socket reports a timeout as `WouldBlock`.
+fn timed_out(error: io::Error) -> io::Error {
+    if error.kind() == ErrorKind::WouldBlock { ErrorKind::TimedOut.into() } else { error }
+}
+
+fn set(socket: &TcpStream, level: i32, name: i32, value: libc::c_int) -> io::Result<()> {
+    let len = size_of::<libc::c_int>() as libc::socklen_t;
+    // SAFETY: the option's value is an integer that outlives the call.
+    let done = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len)
+    };
+    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}

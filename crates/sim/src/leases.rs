@@ -1,0 +1,82 @@
+//! Checks that leases do not expire early. Once a grant or renewal is acknowledged, the lease must
+//! live for its full TTL, counted from the request, unless a client revokes it. Nothing is expected
+//! without an acknowledgement, or with a concurrent revocation.
+
+use std::collections::BTreeMap;
+
+use cored_store::types::LeaseId;
+
+use super::check::Violation;
+
+/// A point in time, with its position among all requests and responses.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment {
+    pub(super) now_ms: u64,
+    pub(super) order: u64,
+}
+
+/// What is expected of one lease.
+#[derive(Default)]
+struct LeaseGuarantee {
+    /// The lease must live at least until then.
+    until_ms: Option<u64>,
+    /// Number of revocations in flight.
+    revoking: usize,
+    /// When a revocation last started or finished, as a [`Moment::order`].
+    last_revocation: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Leases(BTreeMap<LeaseId, LeaseGuarantee>);
+
+impl Leases {
+    pub(super) fn revoke_asked(&mut self, id: LeaseId, now: Moment) {
+        let expected = self.0.entry(id).or_default();
+        expected.until_ms = None;
+        expected.revoking += 1;
+        expected.last_revocation = now.order;
+    }
+
+    /// Records that a revocation was executed, rejected, or lost in a crash.
+    pub(super) fn revoke_ended(&mut self, id: LeaseId, now: Moment) {
+        let expected = self.0.entry(id).or_default();
+        expected.revoking -= 1;
+        expected.last_revocation = now.order;
+    }
+
+    /// Records the acknowledgement of a grant or renewal that was requested at `asked`.
+    pub(super) fn lives(&mut self, id: LeaseId, ttl_s: i64, asked: Moment) {
+        let expected = self.0.entry(id).or_default();
+        if expected.revoking == 0 && expected.last_revocation < asked.order {
+            let until_ms = asked.now_ms + 1000 * ttl_s as u64;
+            expected.until_ms = expected.until_ms.max(Some(until_ms));
+        }
+    }
+
+    /// The time until which the lease is currently guaranteed to live.
+    pub(super) fn until_ms(&self, id: LeaseId) -> Option<u64> {
+        self.0.get(&id)?.until_ms
+    }
+
+    /// Checks a response saying that the lease has `left_s` seconds left, or does not exist
+    /// (`None`). When the request was sent at `asked`, the lease had to live until `until_ms`.
+    pub(super) fn told(
+        &self,
+        id: LeaseId,
+        left_s: Option<i64>,
+        until_ms: Option<u64>,
+        asked: Moment,
+        now: Moment,
+    ) -> Result<(), Violation> {
+        let Some(until_ms) = until_ms else { return Ok(()) };
+        let left_ms = until_ms.saturating_sub(now.now_ms);
+        let is_enough = match left_s {
+            None => left_ms == 0,
+            Some(left_s) => left_s >= (left_ms / 1000) as i64,
+        };
+        if is_enough || self.0[&id].last_revocation > asked.order {
+            return Ok(());
+        }
+        Err(Violation::new(format!("{id:?} has {left_s:?} s left, but should have {left_ms} ms")))
+    }
+}

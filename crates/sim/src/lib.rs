@@ -1,0 +1,56 @@
+//! Deterministic simulation of a whole cluster in one thread: cores, logs on faulty disks, the
+//! network, clients and crashes.
+//!
+//! **Invariant.** A run depends on nothing but its seed and flags. **It must not know** about
+//! executors, sockets or real files; it runs the server's engine with `Limits::SMALL`.
+//!
+//! A seed determines every choice (which core runs next, which write completes, when the power
+//! fails), so any failure can be reproduced from its seed. Afterwards, `check` compares everything
+//! that clients observed with a model. The simulation treats the engine as a black box. Some runs
+//! upgrade and downgrade members between this release and the next (`Release::own`).
+//!
+//! A core's turn is split into steps, between which other cores can run, as in production: begin,
+//! process inputs, write records, deliver each cross-core message, and carry out the remaining
+//! effects. This finds bugs that depend on how cores interleave.
+#![forbid(unsafe_code)]
+
+mod check;
+mod checkpoints;
+mod client;
+mod leases;
+mod limits;
+mod member;
+mod network;
+mod nonsense;
+mod plan;
+mod restarts;
+mod seeds;
+mod source;
+mod trace;
+mod users;
+mod watched;
+mod world;
+
+pub use check::Violation;
+use cored_random::Random;
+pub use plan::Plan;
+pub use seeds::{Broken, run_all};
+pub use world::World;
+
+/// The result of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// A hash of all steps, which is the same for the same seed.
+    pub fingerprint: u64,
+    /// Number of responses.
+    pub answered: usize,
+    pub crashes: usize,
+}
+
+/// Runs one seed and checks everything that clients observed. Fails with the first violation.
+pub fn run(seed: u64, plan: Plan) -> Result<Outcome, Violation> {
+    World::new(seed, plan).run()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,121 @@
+//! Checks each member's memory and log usage while clients write at full speed.
+
+use std::collections::BTreeMap;
+
+use cored_engine::request::Request;
+use cored_proto::etcdserverpb as pb;
+use cored_store::types::Revision;
+use pb::request_op::Request as Op;
+
+use super::Random;
+use super::check::Violation;
+use super::member::Member;
+
+/// Memory overhead of a version, beyond its key and value.
+const VERSION_BYTES: u64 = 110;
+
+/// `wal/` may grow to twice the checkpoint threshold, plus this.
+const LOG_MORE_BYTES: u64 = 128 << 20;
+
+/// A member's checkpoint thresholds and log sizes.
+#[derive(Clone, Copy)]
+pub(super) struct Sizes {
+    /// Log bytes that trigger a checkpoint.
+    pub(super) log_bytes: u64,
+    /// Bytes of new versions that trigger a checkpoint.
+    pub(super) memory_bytes: u64,
+    pub(super) segment_bytes: usize,
+    pub(super) group_bytes: usize,
+}
+
+impl Sizes {
+    /// Small enough for frequent checkpoints.
+    pub(super) fn small(random: &mut Random) -> Sizes {
+        let log_bytes = 16_000 << random.below(8);
+        Sizes {
+            log_bytes,
+            memory_bytes: log_bytes / 16,
+            segment_bytes: 16 << 10,
+            group_bytes: 4 << 10,
+        }
+    }
+
+    /// Sizes for load runs. With large values the log threshold is hit first, and with small ones
+    /// the memory threshold.
+    pub(super) fn large(has_long_values: bool) -> Sizes {
+        let (log_bytes, memory_bytes) =
+            if has_long_values { (8 << 20, 256 << 20) } else { (256 << 20, 4 << 20) };
+        Sizes { log_bytes, memory_bytes, segment_bytes: 1 << 20, group_bytes: 64 << 10 }
+    }
+
+    pub(super) fn suit_long_values(self) -> bool {
+        self.memory_bytes > self.log_bytes
+    }
+}
+
+/// The memory needed by the clients' writes.
+#[derive(Default)]
+pub(super) struct Written {
+    /// The memory that each in-flight request's versions need.
+    asked: BTreeMap<u64, u64>,
+    versions: BTreeMap<Revision, u64>,
+}
+
+impl Written {
+    /// Records a request, and returns the memory that its versions need.
+    pub(super) fn asked(&mut self, id: u64, request: &Request) -> u64 {
+        let put = |put: &pb::PutRequest| VERSION_BYTES + (put.key.len() + put.value.len()) as u64;
+        let bytes = match request {
+            Request::Put(it) => put(it),
+            Request::Txn(txn) => {
+                let puts = txn.success.iter().filter_map(|op| match &op.request {
+                    Some(Op::RequestPut(it)) => Some(put(it)),
+                    _ => None,
+                });
+                puts.sum()
+            }
+            _ => 0,
+        };
+        self.asked.insert(id, bytes);
+        bytes
+    }
+
+    /// The latest acknowledged revision.
+    pub(super) fn newest(&self) -> Revision {
+        self.versions.last_key_value().map_or(Revision::FIRST, |(at, _)| *at)
+    }
+
+    /// Records a response.
+    pub(super) fn told(&mut self, id: u64, at: Option<Revision>) {
+        let bytes = self.asked.remove(&id).filter(|bytes| *bytes > 0);
+        self.versions.extend(at.zip(bytes));
+    }
+
+    /// Checks a member's memory and log usage.
+    pub(super) fn check(&self, member: &Member) -> Result<(), Violation> {
+        let Sizes { log_bytes: due_log, memory_bytes: due_memory, .. } = member.sizes;
+        let from = member.checkpoints.at().next();
+        let upto = member.order.watermark().max(from);
+        let memory: u64 = self.versions.range(from..=upto).map(|(_, bytes)| bytes).sum();
+        let log = member.log_bytes();
+        let entries: u64 = member.cores.iter().map(|core| core.engine.entry_bytes()).sum();
+        // A checkpoint is due at an eighth of the process's memory, so this limit is half of that
+        // memory.
+        if memory > 4 * due_memory {
+            return Err(Violation::new(format!(
+                "member {} has {memory} bytes of versions",
+                member.id
+            )));
+        }
+        if log > 2 * due_log + LOG_MORE_BYTES {
+            return Err(Violation::new(format!("member {} has {log} bytes of logs", member.id)));
+        }
+        if entries > 2 * due_memory {
+            return Err(Violation::new(format!(
+                "member {} has {entries} bytes of entries",
+                member.id
+            )));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,537 @@
+//! A simulated member: its cores, checkpoints and logs, on disks that tear writes and fail.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_engine::lane::{Retained, entry_index};
+use cored_engine::order::Order;
+use cored_engine::replay::{Item, recover, recover_drafted};
+use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint, Setup};
+use cored_store::cluster::{Marks, Unfit, check_marks};
+use cored_store::format_version::Release;
+use cored_store::limits::Limits;
+use cored_store::redo::Configuration;
+use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::watch::HubConfig;
+use cored_wal::disk::memory::{Crash, MemoryDisk, Odds, Pace};
+use cored_wal::{Log, Options};
+
+use super::check::HistoryEntry;
+use super::checkpoints::Checkpoints;
+use super::limits::Sizes;
+use super::trace::{Trace, Who};
+use super::{Plan, Random};
+
+/// Number of logs. The core count can change on every restart.
+pub(super) const DISKS: usize = 3;
+
+/// Chunk size for range moves. A key with several versions spans several chunks.
+const PIECE_BYTES: usize = 200;
+
+/// A core's progress through its turn.
+#[derive(Debug, PartialEq, Eq, Clone, Copy)]
+pub(super) enum Phase {
+    Resting,
+    Begun,
+    Stepped,
+    /// Effects are being carried out.
+    Acting,
+}
+
+pub(super) struct Core {
+    pub(super) who: Who,
+    pub(super) engine: Engine,
+    pub(super) log: Log<MemoryDisk>,
+    pub(super) retained: Retained,
+    pub(super) phase: Phase,
+    pub(super) inputs: VecDeque<Input>,
+    pub(super) inbox: VecDeque<(CoreId, CoreMessage)>,
+    pub(super) woken: bool,
+    /// Whether the core has started serving clients.
+    pub(super) is_open: bool,
+    pub(super) fx: Effects,
+    pub(super) mesh: VecDeque<(CoreId, CoreMessage)>,
+    /// Turns whose records are not yet durable, as (last record's sequence number, turn number).
+    unpersisted: VecDeque<(u64, u64)>,
+    /// How many bytes the log had written at the last tick.
+    logged_bytes: u64,
+}
+
+impl Core {
+    fn wants_turn(&self) -> bool {
+        self.woken || self.engine.wants_turn() || !self.inputs.is_empty() || !self.inbox.is_empty()
+    }
+
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.phase == Phase::Resting
+            && !self.wants_turn()
+            && !self.log.pending()
+            && self.unpersisted.is_empty()
+    }
+
+    /// How many bytes the log has written since the last call.
+    pub(super) fn take_logged_bytes(&mut self) -> u64 {
+        let bytes = self.log.stats().bytes;
+        bytes - std::mem::replace(&mut self.logged_bytes, bytes)
+    }
+
+    /// Tells the engine which turns have become durable.
+    fn complete_log(&mut self) -> Result<(), cored_wal::Error> {
+        self.log.complete()?;
+        let durable = self.log.durable().0;
+        while let Some(&(sequence, turn)) = self.unpersisted.front()
+            && sequence <= durable
+        {
+            self.unpersisted.pop_front();
+            self.inputs.push_back(Input::Persisted(turn));
+        }
+        Ok(())
+    }
+
+    /// Runs the next step of a turn, short of its effects. If the log has failed, the member must
+    /// stop.
+    pub(super) fn run(&mut self, trace: Trace) -> Result<(), cored_wal::Error> {
+        let now_ms = trace.now_ms;
+        self.complete_log()?;
+        match self.phase {
+            Phase::Resting => {
+                if self.wants_turn() {
+                    self.woken = false;
+                    self.engine.begin();
+                    self.phase = Phase::Begun;
+                }
+            }
+            Phase::Begun => {
+                for (from, message) in self.inbox.drain(..) {
+                    self.engine.step(Input::Mesh(from, message), now_ms, &mut self.fx);
+                }
+                while let Some(input) = self.inputs.pop_front() {
+                    self.engine.step(input, now_ms, &mut self.fx);
+                }
+                self.phase = Phase::Stepped;
+            }
+            Phase::Stepped => {
+                self.engine.flush(now_ms, &mut self.fx);
+                self.engine.check();
+                self.phase = Phase::Acting;
+                self.mesh.extend(self.fx.mesh.drain(..));
+                write_records(self, trace);
+            }
+            Phase::Acting => unreachable!("`World::act` runs this step"),
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Member {
+    /// The member ID, which is also its Raft ID.
+    pub(super) id: u64,
+    /// The initial membership.
+    configuration: Configuration,
+    /// The directory ID.
+    mark: u64,
+    /// The latest membership known to the driver.
+    pub(super) list: Configuration,
+    /// The running release, and the one that the next restart will use.
+    pub(super) release: Release,
+    pub(super) binary: Release,
+    /// Whether it was downgraded before it was ready.
+    pub(super) is_too_early: bool,
+    /// The releases of the peers this process has connected with.
+    pub(super) releases: BTreeMap<u64, Release>,
+    /// Whether it was removed from the cluster, or rejected after losing its disk.
+    pub(super) is_removed: bool,
+    /// Whether its checkpoint was replaced by another member's. It then stops, after a delay.
+    pub(super) is_replaced: bool,
+    /// During shutdown, the cores that have drained.
+    pub(super) stopping: Option<BTreeSet<usize>>,
+    /// The deadline for shutdown.
+    pub(super) stop_by_ms: u64,
+    lanes: u16,
+    pub(super) order: Arc<Order>,
+    pub(super) cores: Vec<Core>,
+    pub(super) disks: Vec<MemoryDisk>,
+    pub(super) checkpoints: Checkpoints,
+    pub(super) sizes: Sizes,
+    /// The history up to the latest checkpoint, which the logs may no longer hold.
+    remembered: Vec<HistoryEntry>,
+    /// Index of a disk that is much slower than the others, or `DISKS` for none.
+    pub(super) slow_disk: usize,
+    pub(super) is_full: bool,
+    /// While set, no disk write completes.
+    pub(super) disks_hang: bool,
+    /// While set, no checkpoint completes.
+    pub(super) builds_hang: bool,
+}
+
+impl Member {
+    pub(super) fn new(
+        id: u64,
+        configuration: &Configuration,
+        lanes: u16,
+        sizes: Sizes,
+        random: &mut Random,
+    ) -> Member {
+        // Like the `identity` file, which lacks the other members' directory IDs.
+        let configuration =
+            Configuration { marks: BTreeMap::new(), birth: 0, ..configuration.clone() };
+        Member {
+            id,
+            mark: random.number() | 1,
+            list: configuration.clone(),
+            configuration,
+            release: Release::default(),
+            binary: Release::default(),
+            is_too_early: false,
+            releases: BTreeMap::new(),
+            is_removed: false,
+            is_replaced: false,
+            stopping: None,
+            stop_by_ms: 0,
+            lanes,
+            order: Arc::new(Order::new(lanes, 1)),
+            cores: Vec::new(),
+            disks: (0..DISKS).map(|_| MemoryDisk::new(random.number())).collect(),
+            checkpoints: Checkpoints::default(),
+            sizes,
+            remembered: Vec::new(),
+            slow_disk: DISKS,
+            is_full: false,
+            disks_hang: false,
+            builds_hang: false,
+        }
+    }
+
+    /// Opens all logs and creates a random number of cores. Returns the membership, if the logs or
+    /// the checkpoint contain one.
+    pub(super) fn start(
+        &mut self,
+        plan: Plan,
+        hub: HubConfig,
+        random: &mut Random,
+    ) -> Option<Configuration> {
+        self.release = self.binary;
+        self.is_too_early &= self.release < Release::NEXT;
+        self.release.run(|| self.begin(plan, hub, random))
+    }
+
+    fn begin(&mut self, plan: Plan, hub: HubConfig, random: &mut Random) -> Option<Configuration> {
+        let cores = 1 + random.below(DISKS as u64) as u16;
+        let salt = random.number();
+        let (records, mut logs) = open(&self.disks, self.lanes, salt, self.sizes);
+        let (checkpoint, base) = self.checkpoints.load();
+        let began_alone = self.configuration == Configuration::single(self.id);
+        let others = checkpoint.members.as_ref().map_or(0, |known| known.members.len() - 1);
+        let drafted = if began_alone && others == 0 {
+            let drafted = recover_drafted(records.clone(), &checkpoint, base.as_ref());
+            drafted.expect("logs and checkpoint are valid")
+        } else {
+            None
+        };
+        let replayed = || {
+            let recovery = recover(records, &checkpoint).expect("logs and checkpoint are valid");
+            if began_alone { recovery.whole().expect("nothing is lost") } else { recovery }
+        };
+        let mut recovery = drafted.unwrap_or_else(replayed);
+        for (lane, reset) in recovery.take_resets() {
+            let (log, _) = &mut logs[usize::from(lane.0 % cores)];
+            log.append(lane.0, reset.kind as u8, &[&reset.head]);
+            log.flush().expect("the disks work while logs are opened");
+        }
+        for disk in &self.disks {
+            disk.set_pace(Pace::Stepwise);
+            if plan.disk_faults && random.one_in(4) {
+                disk.set_odds(Odds { failed: 3000, short: 1000, ..Odds::default() });
+            }
+        }
+        let known = recovery.start.members.clone();
+        self.order = Arc::new(Order::new(self.lanes, cores));
+        let mut groups: Vec<Vec<_>> = (0..cores).map(|_| Vec::new()).collect();
+        for (lane, recovered) in (0..).map(LaneId).zip(recovery.lanes) {
+            groups[usize::from(lane.0 % cores)].push((lane, recovered));
+        }
+        let engine = |core, groups| {
+            Engine::new(Setup {
+                core,
+                cores,
+                lanes: self.lanes,
+                member: self.id,
+                session: salt,
+                members: self.configuration.clone(),
+                order: Arc::clone(&self.order),
+                start: recovery.start.clone(),
+                groups,
+                base: base.clone(),
+                log_bytes: recovery.bytes,
+                checkpoint_bytes: self.sizes.log_bytes,
+                logs_scale: true,
+                memory_bytes_max: self.sizes.memory_bytes,
+                piece_bytes: PIECE_BYTES,
+                raft_tick_ms: 100,
+                hub,
+                auto_compaction: None,
+                limits: Limits::SMALL,
+            })
+        };
+        for (log, retained) in logs.iter_mut().skip(usize::from(cores)) {
+            // No core writes to this log, so this is the only time to recycle its segments.
+            if let Some(first) = retained.first_needed(&checkpoint.lanes, 0) {
+                log.recycle_below(first).expect("the disks work while logs are opened");
+            }
+        }
+        let newest = known.as_ref().filter(|it| it.replaces(&self.configuration));
+        self.list = newest.unwrap_or(&self.configuration).clone();
+        let cores = (0..cores).map(CoreId).zip(groups).zip(logs);
+        self.cores = cores
+            .map(|((core, groups), (log, retained))| Core {
+                who: Who::Core(self.id, usize::from(core.0)),
+                engine: engine(core, groups),
+                log,
+                retained,
+                phase: Phase::Resting,
+                inputs: VecDeque::new(),
+                inbox: VecDeque::new(),
+                woken: true,
+                is_open: false,
+                fx: Effects::default(),
+                mesh: VecDeque::new(),
+                unpersisted: VecDeque::new(),
+                logged_bytes: 0,
+            })
+            .collect();
+        let Member { id: member, mark, release, .. } = *self;
+        self.cores[0].inputs.push_back(Input::Mark { member, mark });
+        self.releases = [(member, release)].into();
+        if plan.releases {
+            self.cores[0].inputs.push_back(Input::Release { member, release });
+        }
+        known
+    }
+
+    /// Resets the member to an empty disk, keeping its ID.
+    pub(super) fn lose_disk(&mut self, random: &mut Random) {
+        let Member { id, configuration, lanes, sizes, binary, .. } = &*self;
+        let empty = Member::new(*id, configuration, *lanes, *sizes, random);
+        *self = Member { binary: *binary, ..empty };
+    }
+
+    /// The directory ID and incarnation ID that the member sends when connecting.
+    pub(super) fn marks(&self) -> Marks {
+        Marks { own: self.mark, birth: self.list.birth }
+    }
+
+    /// Decides, like the driver, whether to accept a peer. Reports the peer's directory ID to the
+    /// engine if the membership lacks it.
+    pub(super) fn accepts(&mut self, from: u64, theirs: Marks) -> Result<(), Unfit> {
+        let checked = check_marks(&self.list, from, theirs);
+        let is_new = !self.list.marks.contains_key(&from);
+        if is_new && matches!(checked, Ok(()) | Err(Unfit::Unlisted)) {
+            self.cores[0].inputs.push_back(Input::Mark { member: from, mark: theirs.own });
+        }
+        checked
+    }
+
+    /// Traces this member's startup.
+    pub(super) fn say_started(&self, trace: Trace) {
+        let (cores, lanes) = (self.cores.len(), self.lanes);
+        let at = self.order.watermark();
+        let what = format_args!("starts at revision {at}, cores: {cores}, lanes: {lanes}");
+        trace.line(Who::Member(self.id), what);
+    }
+
+    /// Adopts another member's latest checkpoint if it has what this member needs, and returns
+    /// whether it did. The caller then restarts this member.
+    pub(super) fn take_checkpoint(
+        &mut self,
+        (checkpoints, remembered): &(Checkpoints, Vec<HistoryEntry>),
+        behind: NeedsCheckpoint,
+        watermark: Revision,
+    ) -> bool {
+        let taken = self.release.run(|| self.checkpoints.take(checkpoints, behind, watermark));
+        if taken == Some(true) {
+            self.remembered.clone_from(remembered);
+        }
+        taken.is_some()
+    }
+
+    /// The latest checkpoint, and the history up to it.
+    pub(super) fn checkpoint(&self) -> (Checkpoints, Vec<HistoryEntry>) {
+        (self.checkpoints.clone(), self.remembered.clone())
+    }
+
+    /// Fills the disks, as another application might, leaving room for `segments` segments per log.
+    pub(super) fn fill_disks(&mut self, segments: usize, trace: Trace) {
+        trace.line(Who::Member(self.id), format_args!("has full disks"));
+        for disk in &self.disks {
+            disk.set_capacity(Some(
+                (used_bytes(disk) + segments * self.sizes.segment_bytes) as u64,
+            ));
+        }
+        self.is_full = true;
+        self.cores[0].inputs.push_back(Input::Full(true));
+    }
+
+    /// Total size of all logs.
+    pub(super) fn log_bytes(&self) -> u64 {
+        self.disks.iter().map(used_bytes).sum::<usize>() as u64
+    }
+
+    /// Undoes [`Member::fill_disks`].
+    pub(super) fn free_disks(&mut self, trace: Trace) {
+        if !std::mem::take(&mut self.is_full) {
+            return;
+        }
+        trace.line(Who::Member(self.id), format_args!("has space on its disks again"));
+        self.disks.iter().for_each(|disk| disk.set_capacity(None));
+        for core in &mut self.cores {
+            // Any error resurfaces in the core's next step.
+            let _ = core.log.try_again();
+        }
+        self.cores[0].inputs.push_back(Input::Full(false));
+    }
+
+    /// Flushes and closes the logs, as a member does once all its cores have drained.
+    pub(super) fn close_logs(&mut self) {
+        for disk in &self.disks {
+            disk.set_odds(Odds::default());
+            disk.set_pace(Pace::AtOnce);
+            disk.set_capacity(None);
+            disk.finish_all();
+        }
+        // A log that failed earlier is left as if after a crash.
+        self.cores.drain(..).for_each(|core| drop(core.log.close()));
+    }
+
+    /// Whether the next restart's release can read the logs and the checkpoint. If not, the real
+    /// binary exits with code 16 and changes nothing.
+    pub(super) fn can_start(&self) -> bool {
+        self.binary.run(|| {
+            let Some(checkpoint) = self.checkpoints.known() else { return false };
+            let disks: Vec<_> = self.disks.iter().map(|disk| disk.crash(Crash::Kill)).collect();
+            let (records, _) = open(&disks, self.lanes, 0, self.sizes);
+            !recover(records, &checkpoint).is_err_and(|error| error.is_newer())
+        })
+    }
+
+    /// Kills the process, or cuts the power.
+    pub(super) fn crash(&mut self, how: Crash) {
+        self.disks = self.disks.iter().map(|disk| disk.crash(how)).collect();
+        self.checkpoints.fail();
+        self.is_replaced = false;
+        self.cores.clear();
+        // The disks have space again after a restart.
+        self.is_full = false;
+        self.stopping = None;
+    }
+
+    pub(super) fn end_building(&mut self, works: bool, trace: Trace) {
+        let at = self.checkpoints.building_at().expect("something is being built");
+        let what = if works { "is finished" } else { "fails" };
+        trace.line(Who::Member(self.id), format_args!("checkpoint at revision {at} {what}"));
+        let built = if works {
+            let seen = self.remembered.last().map(|entry| entry.revision);
+            let logged = self.logged(at).into_iter();
+            self.remembered.extend(logged.filter(|h| Some(h.revision) > seen));
+            self.release.run(|| self.checkpoints.finish())
+        } else {
+            self.checkpoints.fail();
+            None
+        };
+        self.cores[0].inputs.push_back(Input::Built(built));
+    }
+
+    /// All writes up to revision `upto`, in revision order.
+    pub(super) fn history(&self, upto: Revision) -> Vec<HistoryEntry> {
+        let mut history = self.remembered.clone();
+        let seen = history.last().map(|entry| entry.revision);
+        let logged = self.logged(upto).into_iter();
+        history.extend(logged.filter(|h| Some(h.revision) > seen));
+        history
+    }
+
+    /// The writes between the latest checkpoint and revision `upto`, read from the logs as in
+    /// recovery.
+    fn logged(&self, upto: Revision) -> Vec<HistoryEntry> {
+        let disks: Vec<MemoryDisk> =
+            self.disks.iter().map(|disk| disk.crash(Crash::Kill)).collect();
+        let (records, _) = open(&disks, self.lanes, 0, self.sizes);
+        let (checkpoint, _) = self.checkpoints.load();
+        let recovery = recover(records, &checkpoint).expect("logs and checkpoint are valid");
+        let mut merge = recovery.merge(u64::MAX);
+        let mut history: Vec<HistoryEntry> = Vec::new();
+        merge.step(upto, usize::MAX, |item| {
+            if let Item::Writes(revision, ended, writes) = item {
+                match history.last_mut() {
+                    Some(last) if last.revision == revision => last.writes.extend(writes.to_vec()),
+                    _ => history.push(HistoryEntry { revision, ended, writes: writes.to_vec() }),
+                }
+            }
+        });
+        // Drop the leading parts of the next revision.
+        history.retain(|entry| entry.revision <= upto);
+        history
+    }
+}
+
+fn used_bytes(disk: &MemoryDisk) -> usize {
+    disk.segments().into_iter().map(|segment| disk.content(segment).len()).sum()
+}
+
+fn write_records(core: &mut Core, trace: Trace) {
+    let mut last = None;
+    for (lane, stored) in core.fx.records.drain(..) {
+        trace.stored(core.who, lane, &stored);
+        let segment = core.log.position().segment;
+        let sequence = core.log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
+        if let Some(index) = stored.entry_index() {
+            core.retained.append(segment, lane, index, sequence.0);
+        }
+        last = Some(sequence);
+        if stored.is_hard_state() {
+            core.log.set_carry(lane.0, stored.kind as u8, &stored.head);
+        }
+    }
+    if let Some(turn) = core.fx.turn.take() {
+        let sequence = last.expect("a turn with a number has records").0;
+        core.unpersisted.push_back((sequence, turn));
+    }
+    core.is_open |= std::mem::take(&mut core.fx.serves);
+    // Any error resurfaces in the core's next step.
+    let _ = core.log.submit();
+}
+
+/// The records of each lane.
+type Records = Vec<Vec<(u8, Bytes)>>;
+
+/// A log and its segment retention state.
+type Opened = (Log<MemoryDisk>, Retained);
+
+/// Opens the logs on `disks`, and groups their records by lane.
+fn open(disks: &[MemoryDisk], lanes: u16, salt: u64, sizes: Sizes) -> (Records, Vec<Opened>) {
+    let mut records: Records = vec![Vec::new(); usize::from(lanes)];
+    let mut logs = Vec::new();
+    for (number, disk) in (0..).zip(disks) {
+        disk.set_pace(Pace::AtOnce);
+        disk.set_odds(Odds::default());
+        disk.set_capacity(None);
+        let options = Options {
+            log: number,
+            segment_bytes: sizes.segment_bytes as u64,
+            group_bytes_max: sizes.group_bytes,
+            second_write_bytes: 512,
+            salt,
+            ..Options::default()
+        };
+        let mut retained = Retained::default();
+        let opened = Log::open(disk.clone(), options, |record| {
+            if let Some(index) = entry_index(record.kind, record.payload) {
+                retained.append(record.segment, LaneId(record.lane), index, 0);
+            }
+            records[usize::from(record.lane)].push((record.kind, record.payload.clone()));
+        });
+        let (log, _) = opened.expect("no acknowledged record is lost");
+        logs.push((log, retained));
+    }
+    (records, logs)
+}

@@ -1,0 +1,116 @@
+//! Checks that no member goes back in time across restarts. It tracks the highest revision each
+//! member has exposed, and whether it required authentication. Users and compactions take no
+//! revision, so they are compared separately.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cored_engine::Engine;
+use cored_engine::request::{Answer, Error, Request};
+use cored_store::auth::Store;
+use cored_store::types::Revision;
+
+use super::Violation;
+
+/// What each member, by index, has exposed to clients.
+#[derive(Default)]
+pub(super) struct Restarts {
+    /// The highest revision each member has exposed.
+    shown: BTreeMap<usize, Revision>,
+    /// Members that required authentication since their last restart, and before it.
+    guarded: BTreeSet<usize>,
+    guarded_before: BTreeSet<usize>,
+    /// The latest control state each member has served with since its last restart, and before it.
+    control: BTreeMap<usize, Control>,
+    control_before: BTreeMap<usize, Control>,
+    asked: BTreeMap<u64, Asked>,
+}
+
+/// The monotonic parts of the control state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Control {
+    auth_revision: u64,
+    compacted: Revision,
+}
+
+impl Control {
+    fn max(self, other: Control) -> Control {
+        let auth_revision = self.auth_revision.max(other.auth_revision);
+        Control { auth_revision, compacted: self.compacted.max(other.compacted) }
+    }
+}
+
+struct Asked {
+    member: usize,
+    /// The highest revision the member had exposed when the request was sent.
+    floor: Revision,
+    /// The request reads keys unauthenticated, although the member required authentication before
+    /// its last restart.
+    is_forbidden: bool,
+}
+
+impl Restarts {
+    /// Records a request to a core of `member` whose users are `auth`.
+    pub(super) fn asked(&mut self, id: u64, member: usize, request: &Request, auth: &Store) {
+        if auth.is_enabled() {
+            self.guarded.insert(member);
+        }
+        let reads = matches!(request, Request::Range(_));
+        let is_forbidden = reads && !auth.is_enabled() && self.guarded_before.contains(&member);
+        let floor = self.shown.get(&member).copied().unwrap_or_default();
+        self.asked.insert(id, Asked { member, floor, is_forbidden });
+    }
+
+    pub(super) fn told(
+        &mut self,
+        id: u64,
+        answer: &Result<Answer, Error>,
+    ) -> Result<(), Violation> {
+        let Some(Asked { member, floor, is_forbidden }) = self.asked.remove(&id) else {
+            return Ok(());
+        };
+        let Ok(Answer { revision, .. }) = answer else { return Ok(()) };
+        if is_forbidden {
+            let text = "allowed an unauthenticated read, unlike before its restart";
+            return Err(Violation::new(format!("member {} {text}", member + 1)));
+        }
+        if *revision < floor {
+            let text = format!("went back to revision {revision} from {floor}");
+            return Err(Violation::new(format!("member {} {text}", member + 1)));
+        }
+        self.saw(member, *revision);
+        Ok(())
+    }
+
+    /// Records that a client saw `revision` at `member`.
+    pub(super) fn saw(&mut self, member: usize, revision: Revision) {
+        let shown = self.shown.entry(member).or_default();
+        *shown = revision.max(*shown);
+    }
+
+    /// Checks a serving core of `member` after a turn.
+    pub(super) fn served(&mut self, member: usize, engine: &Engine) -> Result<(), Violation> {
+        let now =
+            Control { auth_revision: engine.auth().revision(), compacted: engine.compacted() };
+        if let Some(before) = self.control_before.get(&member).filter(|it| it.max(now) != now) {
+            let text = format!("serves with {now:?}, but had {before:?} before its restart");
+            return Err(Violation::new(format!("member {} {text}", member + 1)));
+        }
+        let newest = self.control.entry(member).or_insert(now);
+        *newest = newest.max(now);
+        Ok(())
+    }
+
+    /// Resets a member that restarts without data.
+    pub(super) fn lost_disk(&mut self, member: usize) {
+        self.shown.remove(&member);
+        self.guarded_before.remove(&member);
+        self.control_before.remove(&member);
+    }
+
+    pub(super) fn ended(&mut self, member: usize) {
+        if self.guarded.remove(&member) {
+            self.guarded_before.insert(member);
+        }
+        self.control_before.extend(self.control.remove_entry(&member));
+    }
+}

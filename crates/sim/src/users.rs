@@ -1,0 +1,107 @@
+//! Simulated auth changes. Some runs enable authentication and add users while clients send
+//! requests. Once a change is acknowledged, requests with an earlier permit must be rejected, and a
+//! crash must not undo the change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cored_engine::request::Request;
+use cored_store::auth::{Command, Hash, Permit, Principal, ROOT, Store};
+
+use super::Violation;
+
+#[derive(Default)]
+pub(super) struct Users {
+    change: bool,
+    /// In-flight auth changes, each with the permit that it will invalidate.
+    changing: BTreeMap<u64, Permit>,
+    /// Users whose creation was acknowledged.
+    added: BTreeSet<String>,
+    /// A permit from before an acknowledged change.
+    outdated: Option<Permit>,
+    /// Requests that were sent with such a permit.
+    refusable: BTreeSet<u64>,
+}
+
+impl Users {
+    pub(super) fn new(seed: u64) -> Users {
+        Users { change: seed % 4 == 1, ..Users::default() }
+    }
+
+    /// The user of all watch streams. No change takes a permission from it, not even its own
+    /// creation.
+    pub(super) fn root() -> Principal {
+        Principal { user: ROOT.into(), revision: u64::MAX }
+    }
+
+    /// Returns an auth change, if request `id` should be one.
+    pub(super) fn change(&mut self, id: u64, auth: &Store) -> Option<Request> {
+        if !self.change || !id.is_multiple_of(8) {
+            return None;
+        }
+        let add = |name| Command::UserAdd { name, password: Hash::default(), options: None };
+        let command = match auth.user(ROOT) {
+            None => add(ROOT.to_owned()),
+            Some(root) if !root.has_role(ROOT) => {
+                Command::UserGrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }
+            }
+            Some(_) if !auth.is_enabled() => Command::Enable,
+            Some(_) => add(id.to_string()),
+        };
+        // While authentication is disabled, everything is permitted, so no permit is invalidated.
+        if auth.is_enabled() || command == Command::Enable {
+            self.changing.insert(id, auth.permit());
+        }
+        let by = Some(Principal { user: ROOT.into(), revision: auth.revision() });
+        Some(Request::Auth { by, command })
+    }
+
+    /// The permit for a request to a core whose users are `auth`.
+    pub(super) fn permit(&mut self, id: u64, request: &Request, auth: &Store) -> Permit {
+        // Permits are checked only when keys are read or written. A serializable read uses its
+        // member's local state, which may not have the change yet.
+        let names_keys = match request {
+            Request::Range(range) => !range.serializable,
+            _ => matches!(request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)),
+        };
+        match self.outdated {
+            Some(permit) if names_keys && id % 8 == 1 => {
+                self.refusable.insert(id);
+                permit
+            }
+            _ => auth.permit(),
+        }
+    }
+
+    /// Checks the response to a request.
+    pub(super) fn told(
+        &mut self,
+        id: u64,
+        request: Option<&Request>,
+        is_done: bool,
+    ) -> Result<(), Violation> {
+        if self.refusable.remove(&id) && is_done {
+            let text = "executed, although users had changed since it was authorized";
+            return Err(Violation::new(format!("{request:?} was {text}")));
+        }
+        let before = self.changing.remove(&id);
+        if let Some(Request::Auth { command, .. }) = request.filter(|_| is_done) {
+            self.outdated = before.or(self.outdated);
+            if let Command::UserAdd { name, .. } = command {
+                self.added.insert(name.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every serving core knows all users whose creation was acknowledged.
+    pub(super) fn known<'a>(
+        &self,
+        mut cores: impl Iterator<Item = &'a Store>,
+    ) -> Result<(), Violation> {
+        let knows_all = |auth: &Store| self.added.iter().all(|name| auth.user(name).is_some());
+        match cores.all(knows_all) {
+            true => Ok(()),
+            false => Err(Violation::new("a core does not know a user who was added")),
+        }
+    }
+}

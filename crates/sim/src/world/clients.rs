@@ -1,0 +1,121 @@
+//! Client and operator actions in the simulated cluster.
+
+use cored_engine::Input;
+use cored_engine::request::{Request, RequestId};
+use cored_proto::etcdserverpb as pb;
+use cored_random::Random;
+use cored_store::types::{KeyRange, LaneId};
+use cored_store::watch::{StreamId, WatchInput};
+use pb::watch_request::RequestUnion;
+
+use super::{CoreIndex, World};
+use crate::client::{self, Workload};
+use crate::trace::{Shown, Who};
+use crate::users::Users;
+
+impl World {
+    pub(super) fn client_acts(&mut self) {
+        let client = self.random.index(self.clients.len());
+        if self.clients[client].is_some() {
+            return;
+        }
+        let newest = self.checker.newest_told().0;
+        let request = client::request(&mut self.random, self.workload, self.next, newest);
+        let Some(request) = self.pass_on(request) else { return };
+        let place = self.any_core();
+        // A standby takes its users from the source.
+        let has_users = self.has_taken_over();
+        let auth = self.members[place.0].cores[place.1].engine.auth();
+        let change = has_users.then(|| self.users.change(self.next, auth)).flatten();
+        self.ask_at(place, client, change.unwrap_or(request));
+    }
+
+    pub(super) fn ask(&mut self, client: usize, request: Request) {
+        let place = self.any_core();
+        self.ask_at(place, client, request);
+    }
+
+    /// Sends a request to a core, and returns its ID.
+    pub(super) fn ask_at(&mut self, place: CoreIndex, client: usize, request: Request) -> u64 {
+        let id = self.next;
+        self.next += 1;
+        let (shown, core) = (Shown(&request), self.members[place.0].cores[place.1].who);
+        self.say(Who::Client(client), format_args!("asks {core}, request {id}: {shown}"));
+        self.checker.asked(id, request.clone(), self.now_ms);
+        // Higher client numbers belong to replicators.
+        if let Some(waits) = self.clients.get_mut(client) {
+            *waits = Some(id);
+        }
+        self.asked.insert(id, (client, place));
+        let auth = self.members[place.0].cores[place.1].engine.auth();
+        self.restarts.asked(id, place.0, &request, auth);
+        let permit = self.users.permit(id, &request, auth);
+        self.input(place, Input::Request(RequestId { number: id, permit }, request));
+        id
+    }
+
+    pub(super) fn watcher_acts(&mut self) {
+        if self.streams.len() > 3 && self.random.one_in(2) {
+            let at = self.random.index(self.streams.len());
+            let (&stream, &place) = self.streams.iter().nth(at).expect("an index below the length");
+            let (what, input) = match self.random.below(4) {
+                0 => {
+                    self.checker.watch_cancel_asked(stream);
+                    // The ID of the stream's only watcher.
+                    let cancel = pb::WatchCancelRequest { watch_id: 0 };
+                    let request = watch_request(RequestUnion::CancelRequest(cancel));
+                    ("requests cancellation", WatchInput::Request(request))
+                }
+                1 => {
+                    let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+                    ("requests progress", WatchInput::Request(watch_request(progress)))
+                }
+                _ => {
+                    self.streams.remove(&stream);
+                    self.untaken.retain(|(_, of, _)| of.0 != stream);
+                    self.checker.watch_closed(stream);
+                    ("is closed", WatchInput::Close)
+                }
+            };
+            self.say(Who::Watch(stream), format_args!("{what}"));
+            return self.input(place, Input::Watch(StreamId(stream), input));
+        }
+        let stream = self.next;
+        self.next += 1;
+        let place = self.any_core();
+        let create = client::watch(&mut self.random, self.checker.newest_told().0);
+        let core = self.members[place.0].cores[place.1].who;
+        self.say(Who::Watch(stream), format_args!("opens at {core}: {}", Shown(&create)));
+        self.checker.watch_opened(stream, create.clone());
+        self.streams.insert(stream, place);
+        let request = watch_request(RequestUnion::CreateRequest(create));
+        // Every two streams share a connection.
+        let open = WatchInput::Open { client: stream / 2 };
+        self.input(place, Input::Watch(StreamId(stream), open));
+        let root = WatchInput::Identified(Users::root());
+        self.input(place, Input::Watch(StreamId(stream), root));
+        self.input(place, Input::Watch(StreamId(stream), WatchInput::Request(request)));
+    }
+
+    pub(super) fn move_a_range(&mut self) {
+        if self.workload == Workload::SingleKeys && !self.random.one_in(8) {
+            return;
+        }
+        let bound = |random: &mut Random| {
+            let at = random.index(client::KEYS.len() + 1);
+            client::KEYS.get(at).map(|key| key.as_bytes().to_vec())
+        };
+        let start = bound(&mut self.random).unwrap_or_default();
+        let end = bound(&mut self.random).filter(|end| *end > start);
+        let to = LaneId(self.random.below(u64::from(self.lanes)) as u16);
+        let range = KeyRange { start, end };
+        let member = self.any_member();
+        let who = Who::Member(self.members[member].id);
+        self.say(who, format_args!("is told to move {} to lane {}", Shown(&range), to.0));
+        self.input((member, 0), Input::Move { range, to });
+    }
+}
+
+fn watch_request(union: RequestUnion) -> pb::WatchRequest {
+    pb::WatchRequest { request_union: Some(union) }
+}

@@ -1,0 +1,156 @@
+//! A simulated operator who does a rolling upgrade to the next release and then a downgrade, as in
+//! the "Upgrades" section of `docs/operations/upgrades.md`. Sometimes a member is downgraded too early.
+
+use cored_engine::Input;
+use cored_engine::request::Request;
+use cored_store::format_version::{ClusterVersion, Downgrade, Release};
+use cored_wal::disk::memory::Crash;
+
+use super::World;
+use super::end::End;
+use crate::member::Member;
+use crate::trace::Who;
+
+/// The upgrade and downgrade must finish within this many operator steps.
+const STEPS_MAX: usize = 1000;
+
+/// What the operator is doing.
+#[derive(Default)]
+pub(super) struct Operator {
+    /// Whether members are being downgraded.
+    goes_back: bool,
+    /// Whether the cluster reached the newer version, and the downgrade was enabled.
+    has_enabled: bool,
+}
+
+impl Member {
+    /// The release this member would run if the operator made no mistake. New members get the
+    /// latest of these.
+    pub(super) fn intended_binary(&self) -> Release {
+        if self.is_too_early { Release::NEXT } else { self.binary }
+    }
+
+    /// The cluster version, if this member is serving and can report it.
+    fn version(&self) -> Option<ClusterVersion> {
+        self.cores[0].is_open.then(|| self.cores[0].engine.version())
+    }
+
+    fn has_version(&self, release: Release) -> bool {
+        self.version() == Some(ClusterVersion { release, downgrade: Downgrade::No })
+    }
+
+    /// Whether this member is ready to be downgraded.
+    fn is_converted(&self) -> bool {
+        self.version().is_some_and(|version| version.downgrade != Downgrade::No)
+            && !self.cores[0].engine.stats().has_newer_formats
+    }
+}
+
+impl World {
+    /// Takes the operator's next step. With `makes_mistake`, that may be a mistake or a change of mind.
+    pub(super) fn operate(&mut self, makes_mistake: bool) {
+        if self.correct_mistakes() {
+            return;
+        }
+        let members: Vec<usize> = self.present().collect();
+        if members.iter().any(|at| self.members[*at].release != self.members[*at].binary) {
+            return;
+        }
+        let (newer, older): (Vec<usize>, Vec<usize>) =
+            members.iter().partition(|at| self.members[**at].release == Release::NEXT);
+        let all = |is: &dyn Fn(&Member) -> bool| members.iter().all(|at| is(&self.members[*at]));
+        let is_newer = all(&|member| member.has_version(Release::NEXT));
+        let is_converted = all(&Member::is_converted);
+        let makes_mistake = makes_mistake && self.random.one_in(4);
+        let Operator { goes_back, has_enabled } = self.operator;
+        if older.is_empty() && (is_newer || has_enabled && !is_converted) && makes_mistake {
+            let member = self.any_of(&newer);
+            self.members[member].is_too_early = true;
+            self.replace(member, Release::default());
+        } else if older.is_empty() && is_newer {
+            if let Some(client) = self.clients.iter().position(Option::is_none) {
+                self.operator = Operator { goes_back: true, has_enabled: true };
+                self.ask(client, Request::Downgrade { to: Some(Release::default()) });
+            }
+        } else if !goes_back && !older.is_empty() {
+            if makes_mistake && !newer.is_empty() {
+                self.operator.goes_back = true;
+            } else {
+                let member = self.any_of(&older);
+                self.replace(member, Release::NEXT);
+            }
+        } else if goes_back
+            && (newer.is_empty() || has_enabled)
+            && all(&|member| member.has_version(Release::default()))
+        {
+            // The downgrade is also over if the only member was downgraded too early, and others
+            // have joined since.
+            self.operator = Operator::default();
+        } else if goes_back && !newer.is_empty() && (is_converted || !older.is_empty()) {
+            let member = self.any_of(&newer);
+            if !has_enabled || self.members[member].is_converted() {
+                self.replace(member, Release::default());
+            }
+        }
+    }
+
+    fn any_of(&mut self, members: &[usize]) -> usize {
+        members[self.random.index(members.len())]
+    }
+
+    fn replace(&mut self, member: usize, release: Release) {
+        let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
+        self.say(Who::Member(self.members[member].id), format_args!("is replaced by {release}"));
+        self.members[member].binary = release;
+        self.end(member, how);
+    }
+
+    /// Upgrades a member that was downgraded too early. Returns whether there is one.
+    pub(super) fn correct_mistakes(&mut self) -> bool {
+        let early = self.present().find(|at| self.members[*at].is_too_early);
+        if let Some(early) = early.filter(|at| self.members[*at].binary < Release::NEXT) {
+            self.replace(early, Release::NEXT);
+        }
+        early.is_some()
+    }
+
+    /// Exchanges releases and cluster versions, as members do when they connect. Returns whether
+    /// both support the cluster version.
+    pub(super) fn know_version(&mut self, from: usize, to: usize) -> bool {
+        for (one, other) in [(from, to), (to, from)] {
+            let Member { release, is_too_early, id, .. } = self.members[one];
+            let versions = self.members[other].cores.iter().map(|core| core.engine.version());
+            if versions.map(|version| version.release).max() > Some(release) {
+                assert!(is_too_early, "member {id} does not know the version of the cluster");
+                return false;
+            }
+        }
+        for (one, other) in [(from, to), (to, from)] {
+            let Member { id: member, release, .. } = self.members[one];
+            let other = &mut self.members[other];
+            if other.releases.insert(member, release) != Some(release) {
+                other.cores[0].inputs.push_back(Input::Release { member, release });
+            }
+        }
+        true
+    }
+
+    /// Upgrades the cluster to the next release, and downgrades it again.
+    pub(super) fn change_release(&mut self) -> Result<(), End> {
+        let mut was_newer = false;
+        for _ in 0..STEPS_MAX {
+            let has = |release| {
+                let mut members = self.present().map(|at| &self.members[at]);
+                members.all(|member| member.has_version(release) && member.release == release)
+            };
+            was_newer |= has(Release::NEXT);
+            if was_newer && has(Release::default()) {
+                return Ok(());
+            }
+            self.operate(false);
+            self.finish_work()?;
+            self.tick_all(100);
+        }
+        Err(self.stuck("the cluster does not change its release").into())
+    }
+}

@@ -1,0 +1,583 @@
+//! Scripted scenarios for the end of a run, which random failures rarely produce.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_engine::lane::Voters;
+use cored_engine::request::Request;
+use cored_proto::etcdserverpb as pb;
+use cored_store::types::LeaseId;
+use cored_wal::disk::memory::Crash;
+use pb::AlarmType;
+use pb::alarm_request::AlarmAction;
+
+use super::end::End;
+use super::{HUB, World};
+use crate::client;
+use crate::member::Member;
+use crate::trace::Who;
+
+/// Maximum duration of an election. Most take under 5 s here, with about 100 ms per message.
+const WITHIN_MS: u64 = 20_000;
+
+/// How long a leader may keep leading while a disk write stalls: an election timeout plus a few
+/// messages.
+const STALL_STEP_DOWN_MS: u64 = 2500;
+
+/// How soon writes must be rejected or accepted after disks fill up or are freed.
+const DISKS_WITHIN_MS: u64 = 60_000;
+
+/// Free space on a full disk, in segments per log.
+const FULL_SEGMENTS: usize = 200;
+
+/// How often a member with a corrupt checkpoint is queried, about a second apart.
+const REPAIR_TRIES: usize = 60;
+
+impl World {
+    /// Pauses the leader until the others elect a new one. The old leader then resumes but receives
+    /// nothing, and must not respond from its stale state. Finally, the new leader loses power
+    /// during many writes, right after acknowledging one. The others then do not know which writes
+    /// are committed, and the old leader has entries that nobody else has.
+    pub(super) fn replace_leader(&mut self) -> Result<(), End> {
+        let old = self.leader().expect("there is a leader after all work");
+        let (key, lease) = (Bytes::from_static(b"a"), LeaseId(1));
+        let read = || Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
+        self.send_to_member(old, 0, Request::LeaseGrant { id: lease, ttl_s: 30 });
+        self.finish_work()?;
+        self.send_to_member(old, 0, read());
+        for _ in 0..self.random.below(200) {
+            self.work()?;
+        }
+        self.pause_member(old);
+        self.work_until("no other member leads", |world| world.leaders().any(|it| it != old))?;
+        let new = self.leaders().find(|it| *it != old).expect("just seen");
+        self.write_at(new)?;
+        self.now_ms += 2000;
+        for client in 2..10 {
+            let request = match client % 4 {
+                0 => read(),
+                1 => Request::LeaseKeepAlive { ids: vec![lease] },
+                _ => self.any_put(),
+            };
+            self.send_to_member(old, client, request);
+            // At first, all cores but one resume.
+            self.paused.truncate(usize::from(client < 6));
+            for _ in 0..20 {
+                self.work()?;
+            }
+        }
+        for client in 10..self.clients.len() {
+            let put = self.any_put();
+            self.send_to_member(new, client, put);
+        }
+        self.write_at(new)?;
+        self.network.repair();
+        self.crash(new, Crash::Power);
+        Ok(())
+    }
+
+    /// Two voters other than the leader, if there are that many.
+    fn two_followers(&self, leader: usize) -> Option<(usize, usize)> {
+        let voters = Voters::from(&self.configuration).voters;
+        let mut others = voters.iter().map(|id| *id as usize - 1).filter(|at| *at != leader);
+        others.next().zip(others.next())
+    }
+
+    /// The leader is paused and replaced. A client writes through a follower, which then restarts
+    /// and hears only from the resumed old leader, which lacks the write. The follower must not go
+    /// back in time.
+    pub(super) fn hear_old_leader(&mut self) -> Result<(), End> {
+        let old = self.leader().expect("there is a leader after all work");
+        let Some((one, two)) = self.two_followers(old) else { return Ok(()) };
+        self.pause_member(old);
+        self.work_until("no other member leads", |world| world.leaders().any(|it| it != old))?;
+        let behind = if self.leaders().any(|it| it == one) { two } else { one };
+        self.write_at(behind)?;
+        self.crash(behind, Crash::Kill);
+        for other in (0..self.members.len()).filter(|other| *other != old) {
+            self.network.interrupt(other, behind);
+        }
+        self.paused.clear();
+        for _ in 0..8 {
+            self.work_for(100)?;
+            if self.clients[0].is_none() {
+                self.read_alone(behind, 0);
+            }
+        }
+        Ok(())
+    }
+
+    /// A follower falls so far behind that it needs a checkpoint, possibly a new one. It returns
+    /// just as the other follower is lost and the leader starts arbitrary work. That work cannot
+    /// finish without a quorum, so it must not block the checkpoint.
+    pub(super) fn need_member_that_is_behind(&mut self) -> Result<(), End> {
+        let leader = self.leader().expect("there is a leader after all work");
+        let Some((behind, lost)) = self.two_followers(leader) else { return Ok(()) };
+        self.isolate(behind);
+        // More than the leader retains for an absent member, but less than triggers a checkpoint.
+        for _ in 0..self.members[leader].sizes.memory_bytes * 2 / 3 / 500 {
+            self.write_value_at(leader, vec![b'v'; 500].into())?;
+        }
+        (0..60).try_for_each(|_| self.work_for(100))?;
+        self.network.repair();
+        self.isolate(lost);
+        for _ in 0..self.random.below(30) {
+            self.move_a_range();
+            self.client_acts();
+        }
+        let has_all = |world: &World| {
+            let watermark = |at: usize| world.members[at].order.watermark();
+            world.leaders().any(|it| it != lost && watermark(behind) >= watermark(it))
+        };
+        self.work_until("a member that the quorum needs does not catch up", has_all)
+    }
+
+    /// Lets 2.5 s pass without requests and failures.
+    fn be_idle(&mut self) -> Result<(), End> {
+        for _ in 0..25 {
+            self.tick_all(100);
+            self.finish_work()?;
+        }
+        Ok(())
+    }
+
+    /// Runs for `ms` of simulated time.
+    fn work_for(&mut self, ms: u64) -> Result<(), End> {
+        for _ in 0..ms {
+            self.work()?;
+        }
+        self.tick_all(ms);
+        Ok(())
+    }
+
+    /// Transfers leadership to a member with a paused core, which therefore cannot take all lanes.
+    /// It must pass leadership on.
+    pub(super) fn elect_paused_member(&mut self) -> Result<(), End> {
+        let leader = self.leader().expect("there is a leader after all work");
+        let voters = Voters::from(&self.configuration).voters;
+        // Core 1 has lane 1.
+        let can_pause = |at: &usize| {
+            let Member { id, cores, .. } = &self.members[*at];
+            *at != leader && cores.len() > 1 && self.lanes > 1 && voters.contains(id)
+        };
+        if voters.len() < 3 {
+            return Ok(());
+        }
+        let Some(next) = self.present().find(can_pause) else { return Ok(()) };
+        self.say(self.members[next].cores[1].who, format_args!("is paused"));
+        self.paused.push((next, 1));
+        self.members[leader].order.leader().hand_to(Some(self.members[next].id));
+        self.members[leader].cores[0].woken = true;
+        self.work_until("the old leader serves", |world| world.leaders().count() == 0)?;
+        // It may be about to restart, which resumes all its cores.
+        let leads = |world: &World| world.leaders().any(|it| it != next || world.paused.is_empty());
+        self.work_until("no member leads", leads)?;
+        self.write_at(leader)
+    }
+
+    /// One of the leader's cores stalls, while lane 0's core keeps sending heartbeats. Another
+    /// member must take over, even if the first is reelected.
+    pub(super) fn stall_leaders_core(&mut self) -> Result<(), End> {
+        let old = self.leader().expect("there is a leader after all work");
+        let Member { id, cores, .. } = &self.members[old];
+        let id = *id;
+        if Voters::from(&self.configuration).voters.len() < 3 || cores.len() < 2 {
+            return Ok(());
+        }
+        self.say(cores[1].who, format_args!("is paused"));
+        self.paused.push((old, 1));
+        for _ in 0..2 {
+            let is_replaced = |world: &World| world.leaders().any(|it| it != old);
+            self.work_until("a leader with a stalled core is not replaced", is_replaced)?;
+            let new = self.leaders().find(|it| *it != old).expect("just seen");
+            self.write_at(new)?;
+            self.members[new].order.leader().hand_to(Some(id));
+            self.members[new].cores[0].woken = true;
+            let serves = |world: &World| world.leaders().any(|it| it == new);
+            self.work_until("the leader is not replaced", |world| !serves(world))?;
+        }
+        Ok(())
+    }
+
+    /// A new leader's core 0 stalls before its other cores learn that the epoch has started.
+    /// Meanwhile, they commit the next leader's writes.
+    pub(super) fn stall_new_leader(&mut self) -> Result<(), End> {
+        if Voters::from(&self.configuration).voters.len() < 3 {
+            return Ok(());
+        }
+        let old = self.leader().expect("there is a leader after all work");
+        self.crash(old, Crash::Kill);
+        let begins =
+            |world: &World| world.present().find(|at| world.members[*at].cores[0].engine.serves());
+        self.work_until("no member leads", |world| begins(world).is_some())?;
+        let late = begins(self).expect("just seen");
+        self.say(self.members[late].cores[0].who, format_args!("is paused"));
+        self.paused.push((late, 0));
+        let next = |world: &World| world.leaders().find(|it| *it != late);
+        self.work_until("a stalled leader is not replaced", |world| next(world).is_some())?;
+        let next = next(self).expect("just seen");
+        (0..4).try_for_each(|_| self.write_at(next))
+    }
+
+    /// Fills one voter's disks: writes continue, under another leader. Then enough voters are full
+    /// or unreachable that a quorum needs a full disk: writes are rejected until there is space
+    /// again.
+    pub(super) fn fill_disks(&mut self) -> Result<(), End> {
+        let voters = Voters::from(&self.configuration).voters;
+        if voters.len() < 3 {
+            return Ok(());
+        }
+        self.was_full = true;
+        // Members report full disks once a second, so let stale reports clear.
+        self.be_idle()?;
+        self.write_until(true, &[])?;
+        let leader = self.leader().expect("there is a leader after all work");
+        let others = voters.iter().map(|voter| *voter as usize - 1).filter(|at| *at != leader);
+        let mut order: Vec<usize> = others.collect();
+        let place = self.random.index(order.len() + 1);
+        order.insert(place, leader);
+        let first = order[0];
+        self.fill(first);
+        let is_led_by_other = |world: &World| world.leader().is_some_and(|it| it != first);
+        self.work_until("a member with a full disk leads", is_led_by_other)?;
+        let refused = self.refused;
+        for _ in 0..5 {
+            self.write_until(true, &[])?;
+            self.tick_all(200);
+        }
+        if self.refused > refused {
+            return Err(self.stuck("writes are rejected because of one full disk").into());
+        }
+        // With these full too, less than a quorum has space.
+        let more = &order[1..voters.len().div_ceil(2)];
+        let leader = self.leader().expect("it has just written");
+        for member in more.iter().copied() {
+            if member != leader && self.random.one_in(2) {
+                self.isolate(member);
+            } else {
+                self.fill(member);
+            }
+        }
+        let full: Vec<usize> =
+            order.iter().copied().filter(|at| self.members[*at].is_full).collect();
+        self.write_until(false, &full)?;
+        self.network.repair();
+        let trace = self.trace();
+        more.iter().for_each(|member| self.members[*member].free_disks(trace));
+        // The first one is still full.
+        self.write_until(true, &[])
+    }
+
+    fn fill(&mut self, member: usize) {
+        let trace = self.trace();
+        self.members[member].fill_disks(FULL_SEGMENTS, trace);
+    }
+
+    /// Writes until a write is accepted (or rejected, if not `accepted`), for at most
+    /// [`DISKS_WITHIN_MS`]. Refills the disks of the members in `full` if they restart, as they do
+    /// after copying a checkpoint.
+    fn write_until(&mut self, accepted: bool, full: &[usize]) -> Result<(), End> {
+        let by_ms = self.now_ms + DISKS_WITHIN_MS;
+        while self.now_ms <= by_ms {
+            for &member in full {
+                if !self.members[member].is_full {
+                    self.fill(member);
+                }
+            }
+            let (told, refused) = (self.checker.newest_told(), self.refused);
+            self.work_until("no member leads", |world| world.leader().is_some())?;
+            let leader = self.leader().expect("just seen");
+            self.write_at(leader)?;
+            // The write may also have failed with another error.
+            let is_reached = match accepted {
+                true => self.checker.newest_told() > told,
+                false => self.refused > refused,
+            };
+            if is_reached {
+                return Ok(());
+            }
+            self.tick_all(1000);
+        }
+        let what = if accepted { "writes are rejected" } else { "writes need a full disk" };
+        Err(self.stuck(what).into())
+    }
+
+    /// One member's disks stall, usually the leader's. Its heartbeats continue, but another member
+    /// must lead, and writes must succeed.
+    pub(super) fn hang_disks(&mut self) -> Result<(), End> {
+        if Voters::from(&self.configuration).voters.len() < 3 {
+            return Ok(());
+        }
+        self.write_until(true, &[])?;
+        let old = self.leader().expect("it has just written");
+        let stalled = if self.random.one_in(2) { old } else { self.any_member() };
+        self.members[stalled].disks_hang = true;
+        self.say(Who::Member(self.members[stalled].id), format_args!("has stalled disks"));
+        // A stall shows only on a write. Send several, since some are rejected for a stale token.
+        for client in 2..10 {
+            let put = self.any_put();
+            self.send_to_member(old, client, put);
+        }
+        let has_given_up = |world: &World| world.leaders().all(|it| it != stalled);
+        self.work_within(
+            STALL_STEP_DOWN_MS,
+            "a leader with stalled disks keeps leading",
+            has_given_up,
+        )?;
+        self.write_until(true, &[])
+    }
+
+    /// Each of the leader's disk writes takes 500 ms, so another member must take over, unless the
+    /// others take 400 ms too.
+    pub(super) fn slow_down_disks(&mut self) -> Result<(), End> {
+        if Voters::from(&self.configuration).voters.len() < 3 {
+            return Ok(());
+        }
+        // A previously stalled core reports within a second that it is running again.
+        self.be_idle()?;
+        let old = self.leader().expect("there is a leader after all work");
+        let are_all_slow = self.random.one_in(2);
+        let is_replaced = |world: &World| world.leaders().any(|it| it != old);
+        for _ in 0..if are_all_slow { 25 } else { 100 } {
+            if self.clients[1].is_none() {
+                let put = self.any_put();
+                self.send_to_member(old, 1, put);
+            }
+            for tick in 0..6 {
+                for (at, member) in self.members.iter_mut().enumerate() {
+                    member.disks_hang = if at == old { tick < 5 } else { are_all_slow && tick < 4 };
+                }
+                (0..100 * self.members.len()).try_for_each(|_| self.work())?;
+                self.tick_all(100);
+            }
+            if is_replaced(self) {
+                break;
+            }
+        }
+        match (are_all_slow, is_replaced(self)) {
+            (true, true) => {
+                Err(self.stuck("the leader changes although no disk is much faster").into())
+            }
+            (false, false) => Err(self.stuck("a leader with slow disks is not replaced").into()),
+            _ => self.write_until(true, &[]),
+        }
+    }
+
+    /// One member misses a write. Then all crash, another one loses its disk, and these two restart
+    /// first. They form a majority, but must not proceed without the write. Only some runs end with
+    /// a suitable membership.
+    pub(super) fn lose_disk(&mut self) -> Result<(), End> {
+        let voters = Voters::from(&self.configuration).voters;
+        let of_voters = |at: &usize| voters.contains(&self.members[*at].id);
+        let present: Vec<usize> = self.present().collect();
+        let (Some(leader), [one, two, three]) = (self.leader(), &present[..]) else {
+            return Ok(());
+        };
+        let mut others = [*one, *two, *three].into_iter().filter(|at| *at != leader);
+        let (behind, lost) = (others.next().expect("two"), others.next().expect("two"));
+        // A member that started alone forms a new cluster after losing its disk.
+        if !present.iter().all(of_voters) || self.plan.members == 1 {
+            return Ok(());
+        }
+        self.isolate(behind);
+        self.write_at(leader)?;
+        let (lost, last) = if self.random.one_in(2) { (lost, leader) } else { (leader, lost) };
+        self.crash_all(Crash::Kill);
+        self.say(Who::Member(self.members[lost].id), format_args!("loses its disk"));
+        self.members[lost].lose_disk(&mut self.random);
+        self.restarts.lost_disk(lost);
+        self.members[lost].start(self.plan, HUB, &mut self.random);
+        self.network.repair();
+        self.isolate(last);
+        let until_ms = self.now_ms + WITHIN_MS;
+        while self.now_ms < until_ms {
+            for _ in 0..64 {
+                self.work()?;
+            }
+            self.tick_all(100);
+            if self.leader().is_some() {
+                return Err(self.stuck("an empty member was elected, or has voted").into());
+            }
+        }
+        self.network.repair();
+        Ok(())
+    }
+
+    /// All members restart in isolation. Each must expose at least what it did before, or nothing.
+    /// A member that had time to log its commit indexes must serve reads.
+    pub(super) fn ask_members_alone(&mut self) -> Result<(), End> {
+        let had_time = self.random.one_in(2);
+        if had_time {
+            // Revoke all leases, so that none can expire and delete keys.
+            for lease in 1..=client::LEASES {
+                let (id, forbidden) = (LeaseId(lease as i64), Arc::default());
+                self.ask(0, Request::LeaseRevoke { id, forbidden });
+                self.finish_work()?;
+            }
+            // Commit indexes are logged on the second tick without writes. Before that, full-disk
+            // alarms may still clear, which members report once a second.
+            self.be_idle()?;
+        } else {
+            for client in 0..self.clients.len() {
+                let member = self.any_member();
+                let put = self.any_put();
+                self.send_to_member(member, client, put);
+            }
+            for _ in 0..self.random.below(400) {
+                self.work()?;
+            }
+        }
+        let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
+        if had_time && how.is_none() {
+            // A graceful shutdown logs the commit indexes, so it needs no idle time.
+            self.write_at(self.leader().expect("there is a leader after all work"))?;
+            self.finish_work()?;
+        }
+        self.end_all(how);
+        let is_stopping = |world: &World| world.members.iter().any(|it| it.stopping.is_some());
+        self.work_until("a member does not stop", |world| !is_stopping(world))?;
+        let present: Vec<_> = self.present().collect();
+        present.iter().for_each(|member| self.isolate(*member));
+        let mut reads = Vec::new();
+        for _ in 0..50 {
+            self.tick_all(100);
+            for _ in 0..20 * present.len() {
+                self.work()?;
+            }
+            for &member in &present {
+                if self.clients[member].is_none() {
+                    reads.push((member, self.read_alone(member, member)));
+                }
+            }
+        }
+        reads.retain(|(_, id)| self.checker.is_answered(*id));
+        let voters = Voters::from(&self.configuration).voters;
+        let answers = |member: &usize| {
+            !voters.contains(&self.members[*member].id) || reads.iter().any(|(of, _)| of == member)
+        };
+        if had_time && !present.iter().all(answers) {
+            return Err(self
+                .stuck("a member that has everything does not serve reads alone")
+                .into());
+        }
+        Ok(())
+    }
+
+    /// A single member loses power when a lease revocation is on disk but an earlier write is not.
+    /// The lease must survive, even after another restart that still finds the void record in the
+    /// log.
+    pub(super) fn void_end_of_lease(&mut self) -> Result<(), End> {
+        let id = LeaseId(1);
+        let revoke = || Request::LeaseRevoke { id, forbidden: Arc::default() };
+        for request in [revoke(), Request::LeaseGrant { id, ttl_s: 600 }] {
+            self.ask(0, request);
+            self.finish_work()?;
+        }
+        (self.members[0].disks_hang, self.members[0].builds_hang) = (true, true);
+        for (client, request) in [self.any_put(), revoke()].into_iter().enumerate() {
+            self.ask(client, request);
+            for _ in 0..100 {
+                self.work()?;
+                self.members[0].disks[0].finish_all();
+            }
+        }
+        self.crash(0, Crash::Power);
+        self.members[0].disks_hang = false;
+        self.ask(0, Request::LeaseKeepAlive { ids: vec![id] });
+        self.work_until("a renewal gets no response", |world| world.clients[0].is_none())?;
+        self.write_at(0)?;
+        self.crash(0, Crash::Kill);
+        Ok(())
+    }
+
+    /// Corrupts a block in a member's latest checkpoint. The member may then reject requests, but
+    /// must not return wrong data, and must copy another member's checkpoint.
+    pub(super) fn damage_checkpoint(&mut self) -> Result<(), End> {
+        let member = self.any_member();
+        if !self.members[member].checkpoints.damage(&mut self.random) {
+            return Ok(());
+        }
+        let who = Who::Member(self.members[member].id);
+        self.say(who, format_args!("has a corrupt checkpoint"));
+        self.is_damaged = true;
+        self.crash(member, Crash::Kill);
+        self.digests.clear();
+        for _ in 0..REPAIR_TRIES {
+            self.finish_work()?;
+            self.send_to_member(member, 0, Request::HashKv { revision: 0 });
+            self.finish_work()?;
+            if !self.digests.is_empty() {
+                let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Corrupt as i32);
+                self.ask(0, Request::Alarm(pb::AlarmRequest { action, alarm, member_id: 0 }));
+                self.finish_work()?;
+                self.is_damaged = false;
+                return Ok(());
+            }
+            self.tick_all(500);
+        }
+        Err(self.stuck("a corrupt checkpoint is not replaced").into())
+    }
+
+    fn send_to_member(&mut self, member: usize, client: usize, request: Request) -> u64 {
+        let core = self.random.index(self.members[member].cores.len());
+        self.ask_at((member, core), client, request)
+    }
+
+    /// Sends a serializable read, which needs no leader.
+    fn read_alone(&mut self, member: usize, client: usize) -> u64 {
+        let (key, serializable) = (Bytes::from_static(b"a"), true);
+        let read = pb::RangeRequest { key, serializable, ..Default::default() };
+        self.send_to_member(member, client, Request::Range(read))
+    }
+
+    fn any_put(&mut self) -> Request {
+        self.put_of(Bytes::new())
+    }
+
+    fn put_of(&mut self, value: Bytes) -> Request {
+        let key = client::KEYS[self.random.index(client::KEYS.len())].into();
+        Request::Put(pb::PutRequest { key, value, ..Default::default() })
+    }
+
+    /// Writes a key through `member`, and waits for the response.
+    fn write_at(&mut self, member: usize) -> Result<(), End> {
+        self.write_value_at(member, Bytes::new())
+    }
+
+    fn write_value_at(&mut self, member: usize, value: Bytes) -> Result<(), End> {
+        let put = self.put_of(value);
+        self.send_to_member(member, 1, put);
+        self.work_until("a write gets no response", |world| world.clients[1].is_none())
+    }
+
+    /// Runs until `is_done`, for at most [`WITHIN_MS`].
+    pub(super) fn work_until(
+        &mut self,
+        what: &str,
+        is_done: impl Fn(&World) -> bool,
+    ) -> Result<(), End> {
+        self.work_within(WITHIN_MS, what, is_done)
+    }
+
+    fn work_within(
+        &mut self,
+        within_ms: u64,
+        what: &str,
+        is_done: impl Fn(&World) -> bool,
+    ) -> Result<(), End> {
+        let by_ms = self.now_ms + within_ms;
+        for round in 1_u64.. {
+            if is_done(self) {
+                return Ok(());
+            }
+            self.work()?;
+            if round.is_multiple_of(64) && self.network.is_empty() {
+                self.tick_all(100);
+            }
+            if self.now_ms > by_ms {
+                break;
+            }
+        }
+        Err(self.stuck(what).into())
+    }
+}

@@ -1,0 +1,187 @@
+//! Format versions: which cored release introduced each on-disk and wire format. The resulting
+//! compatibility guarantees are in `docs/operations/upgrades.md`.
+//!
+//! Members write and send only what the [`ClusterVersion`] allows, so every encoder takes a
+//! release. A record, message or file with different fields gets a new tag or version number, which
+//! is added to the tables here. Numbers are never reused.
+
+use std::cell::Cell;
+use std::fmt;
+
+thread_local!(static RUNNING: Cell<Release> = const { Cell::new(Release::OWN) });
+
+/// A major and minor version. Patch releases share the same formats.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Release(u16);
+
+const V0_1: Release = Release::new(0, 1);
+const V0_2: Release = Release::new(0, 2);
+const V0_3: Release = Release::new(0, 3);
+/// The next release, for tests.
+const V0_4: Release = Release::new(0, 4);
+
+/// For one kind of format: each release that extended it, with the highest number that release
+/// knows.
+pub type Formats = &'static [(Release, u8)];
+
+/// Redo record tags (`redo`).
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 15), (V0_4, 20)];
+
+/// Peer message tags (`peer::codec`).
+pub const MESSAGES: Formats = &[
+    (V0_2, 12),
+    #[cfg(feature = "next-release")]
+    (V0_4, 13),
+];
+
+/// Request tags in peer messages.
+pub const REQUESTS: Formats = &[(V0_2, 24)];
+
+/// Reply tags in peer messages.
+pub const REPLIES: Formats = &[(V0_2, 13)];
+
+/// Error codes in those replies.
+pub const ERRORS: Formats = &[(V0_3, 37)];
+
+/// Checkpoint manifest versions.
+pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_4, 2)];
+
+/// Versions of the data directory's `identity` file. A member writes this file before it knows the
+/// cluster version, so every release that can be in the cluster must be able to read it.
+pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 4)];
+
+impl Release {
+    /// This binary's release.
+    pub const OWN: Release = if cfg!(feature = "next-release") { V0_4 } else { V0_3 };
+
+    /// The oldest release that can share a cluster with this one. For the 0.1 and 0.2 previews,
+    /// only backups are supported.
+    pub const OLDEST: Release = V0_3;
+
+    /// All releases that can be in a cluster, oldest first.
+    const ALL: &'static [Release] = &[V0_3, V0_4];
+
+    /// A made-up successor whose grant record and manifest have one more field, for testing upgrades. A member
+    /// accepts these formats only if [`Release::own`] is this release.
+    pub const NEXT: Release = V0_4;
+
+    /// The release whose formats this thread accepts: [`Release::OWN`], except inside [`Release::run`].
+    pub fn own() -> Release {
+        RUNNING.get()
+    }
+
+    /// Runs `code` as a member of this release, so that one thread can run a cluster of mixed releases.
+    pub fn run<T>(self, code: impl FnOnce() -> T) -> T {
+        let before = RUNNING.replace(self);
+        let result = code();
+        RUNNING.set(before);
+        result
+    }
+
+    const fn new(major: u8, minor: u8) -> Release {
+        Release((major as u16) << 8 | minor as u16)
+    }
+
+    /// A number that increases with each release.
+    #[must_use]
+    pub fn number(self) -> u16 {
+        self.0
+    }
+
+    /// The inverse of [`Release::number`]. The result may be newer than this binary.
+    #[must_use]
+    pub fn from_number(number: u16) -> Release {
+        Release(number)
+    }
+
+    /// The previous release, to which a cluster can downgrade.
+    #[must_use]
+    pub fn previous(self) -> Option<Release> {
+        Release::ALL.iter().rev().find(|release| **release < self).copied()
+    }
+
+    /// Whether this release can read format `number`.
+    #[must_use]
+    pub fn knows(self, formats: Formats, number: u8) -> bool {
+        number <= self.newest(formats)
+    }
+
+    /// The latest format that this release knows, or 0 if there is none.
+    #[must_use]
+    pub const fn newest(self, formats: Formats) -> u8 {
+        let (mut at, mut newest) = (0, 0);
+        while at < formats.len() && formats[at].0.0 <= self.0 {
+            newest = formats[at].1;
+            at += 1;
+        }
+        newest
+    }
+
+    /// Asserts that this release knows `tag`, which was just encoded. Crashing here is better than
+    /// having other members mistake the data for corruption.
+    pub fn check(self, formats: Formats, tag: u8) {
+        assert!(self.knows(formats, tag), "members of release {self} do not know tag {tag}");
+    }
+}
+
+/// The release assumed for data that does not specify one.
+impl Default for Release {
+    fn default() -> Release {
+        V0_3
+    }
+}
+
+/// For example `0.3`.
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.0 >> 8, self.0 & 0xff)
+    }
+}
+
+/// The cluster version: members write and send only formats that this release knows. It advances
+/// once all members support a newer release.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ClusterVersion {
+    pub release: Release,
+    pub downgrade: Downgrade,
+}
+
+/// The progress of a downgrade. While one is active, the cluster version does not advance.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Downgrade {
+    /// No downgrade.
+    #[default]
+    No,
+    /// Cores that have seen this state write only the older formats.
+    Begun,
+    /// All later records use the older formats, so a member can switch to the older release once it
+    /// has written a checkpoint.
+    Written,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_binarys_release_is_in_the_table() {
+        let own = Release::OWN;
+        #[cfg(not(feature = "next-release"))]
+        assert!(env!("CARGO_PKG_VERSION").starts_with(&format!("{own}.")), "{own}");
+        assert_eq!(Release::from_number(own.number()), own);
+        assert!(Release::ALL.is_sorted() && Release::ALL.contains(&Release::OLDEST));
+    }
+
+    #[test]
+    fn a_release_knows_its_formats_and_older_ones() {
+        assert_eq!((V0_1.newest(RECORDS), V0_2.newest(RECORDS)), (10, 14));
+        assert_eq!((V0_1.newest(MESSAGES), V0_2.newest(MANIFESTS)), (0, 1));
+        assert!(V0_2.knows(RECORDS, 14) && !V0_2.knows(RECORDS, 15) && !V0_1.knows(RECORDS, 11));
+    }
+
+    #[test]
+    #[should_panic(expected = "members of release 0.1 do not know tag 11")]
+    fn writing_an_unknown_tag_panics() {
+        V0_1.check(RECORDS, 11);
+    }
+}

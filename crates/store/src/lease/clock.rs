@@ -1,0 +1,190 @@
+//! Tracks lease deadlines, and decides when a lease's remaining TTL must be logged so that it
+//! survives a restart.
+//!
+//! The caller supplies monotonic time in milliseconds, does the logging and revokes expired leases.
+//! Every operation on a single lease is O(log leases).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::types::LeaseId;
+
+/// A lease's remaining TTL is logged again once it has dropped below the logged value by
+/// `max(LOST_MIN_S, ttl / LOST_PART)` seconds.
+const LOST_MIN_S: i64 = 5;
+const LOST_PART: i64 = 10;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Renewed {
+    pub ttl_s: i64,
+    /// The log holds a shorter remaining TTL. The caller must log a remaining TTL of 0, meaning the
+    /// full TTL, before it acknowledges the renewal.
+    pub must_log: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    ttl_s: i64,
+    deadline_ms: u64,
+    /// The last durably logged remaining TTL, which the lease would get after a restart.
+    logged_s: i64,
+    /// A remaining TTL whose log record is not durable yet.
+    logging_s: Option<i64>,
+    /// Set once [`Clock::expired`] has returned the lease.
+    is_ending: bool,
+}
+
+impl Lease {
+    /// Seconds left, rounded up: a lease may outlive its TTL but must never expire early.
+    fn left_s(&self, now_ms: u64) -> i64 {
+        self.deadline_ms.saturating_sub(now_ms).div_ceil(1000) as i64
+    }
+
+    /// When the remaining TTL must next be logged, or `None` if the lease expires first.
+    fn log_due_ms(&self) -> Option<u64> {
+        let known_s = self.logging_s.unwrap_or(self.logged_s);
+        let left_s = known_s - LOST_MIN_S.max(self.ttl_s / LOST_PART);
+        let due_ms = self.deadline_ms.saturating_sub(millis(left_s));
+        (left_s > 0 && !self.is_ending).then_some(due_ms)
+    }
+}
+
+/// The deadlines of all leases.
+#[derive(Debug, Default)]
+pub struct Clock {
+    leases: BTreeMap<LeaseId, Lease>,
+    /// Deadlines of the leases that [`Clock::expired`] has not returned yet.
+    deadlines: BTreeSet<(u64, LeaseId)>,
+    /// When each lease's remaining TTL must next be logged.
+    log_due: BTreeSet<(u64, LeaseId)>,
+}
+
+impl Clock {
+    /// Adds a lease with `left_s` seconds left; 0 means the full TTL.
+    pub fn grant(&mut self, id: LeaseId, ttl_s: i64, left_s: i64, now_ms: u64) {
+        self.revoke(id);
+        let logged_s = if left_s > 0 { left_s } else { ttl_s };
+        let deadline_ms = now_ms.saturating_add(millis(logged_s));
+        let lease = Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_ending: false };
+        self.insert(id, lease);
+    }
+
+    /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even
+    /// if its keys still exist.
+    pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewed> {
+        let mut lease = *self.leases.get(&id)?;
+        if lease.is_ending || lease.deadline_ms <= now_ms {
+            return None;
+        }
+        self.remove(id);
+        lease.deadline_ms = now_ms.saturating_add(millis(lease.ttl_s));
+        self.insert(id, lease);
+        let known_s = lease.logging_s.map_or(lease.logged_s, |s| s.min(lease.logged_s));
+        Some(Renewed { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
+    }
+
+    /// Returns the granted TTL and the remaining TTL (rounded down), in seconds.
+    #[must_use]
+    pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
+        let lease = self.leases.get(&id)?;
+        Some((lease.ttl_s, (lease.deadline_ms.saturating_sub(now_ms) / 1000) as i64))
+    }
+
+    /// All leases in expiry order.
+    pub fn by_end(&self) -> impl Iterator<Item = LeaseId> + '_ {
+        let ending = self.leases.iter().filter(|(_, lease)| lease.is_ending).map(|(id, _)| *id);
+        ending.chain(self.deadlines.iter().map(|(_, id)| *id))
+    }
+
+    pub fn revoke(&mut self, id: LeaseId) {
+        self.remove(id);
+    }
+
+    /// Returns up to `max` expired leases, earliest deadline first. Each lease is returned only
+    /// once, unless it is passed to [`Clock::retry`].
+    pub fn expired(&mut self, now_ms: u64, max: usize) -> Vec<LeaseId> {
+        let due = self.deadlines.iter().take_while(|(deadline_ms, _)| *deadline_ms <= now_ms);
+        let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
+        for &id in &due {
+            let mut lease = self.remove(id).expect("it has a deadline");
+            lease.is_ending = true;
+            self.insert(id, lease);
+        }
+        due
+    }
+
+    /// Makes [`Clock::expired`] return a lease again. Must be called if revoking it failed.
+    pub fn retry(&mut self, id: LeaseId) {
+        if let Some(mut lease) = self.remove(id) {
+            lease.is_ending = false;
+            self.insert(id, lease);
+        }
+    }
+
+    /// Returns up to `max` leases whose remaining TTL is due to be logged, with that TTL in
+    /// seconds. The caller must log them immediately and call [`Clock::logged`] once the record is
+    /// durable.
+    pub fn take_times_to_log(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, i64)> {
+        let due = self.log_due.iter().take_while(|(due_ms, _)| *due_ms <= now_ms);
+        let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
+        due.into_iter().filter_map(|id| self.log_now(id, now_ms)).collect()
+    }
+
+    /// Like [`Clock::take_times_to_log`], but for every lease whose remaining TTL has changed. Used
+    /// for the last record before a clean shutdown.
+    pub fn all_remaining(&mut self, now_ms: u64) -> Vec<(LeaseId, i64)> {
+        let known = |lease: &Lease| lease.logging_s.unwrap_or(lease.logged_s);
+        let differs = |lease: &Lease| lease.left_s(now_ms) != known(lease);
+        let ids = self.leases.iter().filter(|(_, lease)| !lease.is_ending && differs(lease));
+        let ids: Vec<LeaseId> = ids.map(|(id, _)| *id).collect();
+        ids.into_iter().filter_map(|id| self.log_now(id, now_ms)).collect()
+    }
+
+    fn log_now(&mut self, id: LeaseId, now_ms: u64) -> Option<(LeaseId, i64)> {
+        let mut lease = self.remove(id)?;
+        // 0 would mean the full TTL.
+        let left_s = lease.left_s(now_ms).max(1);
+        // From now on a renewal must be logged, even if this record is not durable yet.
+        lease.logging_s = Some(left_s);
+        self.insert(id, lease);
+        Some((id, left_s))
+    }
+
+    /// Records that these remaining TTLs are durable; 0 means the full TTL. Must be called in log
+    /// order.
+    pub fn logged(&mut self, remaining: &[(LeaseId, i64)]) {
+        for &(id, left_s) in remaining {
+            let Some(mut lease) = self.remove(id) else { continue };
+            if lease.logging_s == Some(left_s) {
+                lease.logging_s = None;
+            }
+            lease.logged_s = if left_s > 0 { left_s } else { lease.ttl_s };
+            self.insert(id, lease);
+        }
+    }
+
+    fn insert(&mut self, id: LeaseId, lease: Lease) {
+        if !lease.is_ending {
+            self.deadlines.insert((lease.deadline_ms, id));
+        }
+        if let Some(due_ms) = lease.log_due_ms() {
+            self.log_due.insert((due_ms, id));
+        }
+        self.leases.insert(id, lease);
+    }
+
+    fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        let lease = self.leases.remove(&id)?;
+        self.deadlines.remove(&(lease.deadline_ms, id));
+        if let Some(due_ms) = lease.log_due_ms() {
+            self.log_due.remove(&(due_ms, id));
+        }
+        Some(lease)
+    }
+}
+
+fn millis(seconds: i64) -> u64 {
+    u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
+}
+
+#[cfg(test)]
+mod tests;

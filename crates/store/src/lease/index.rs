@@ -1,0 +1,151 @@
+//! A shard's index of the keys attached to each lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use crate::types::{KeyRange, LeaseId};
+
+/// A key and its lease.
+pub type Binding = (Arc<[u8]>, LeaseId);
+
+/// A two-way map between leases and a shard's keys.
+///
+/// The key-to-lease map exists because looking the lease up in the [store](crate::mvcc::Store)
+/// could make a write read from disk. Both maps share the key bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AttachedKeys {
+    keys: BTreeMap<LeaseId, BTreeSet<Arc<[u8]>>>,
+    leases: BTreeMap<Arc<[u8]>, LeaseId>,
+}
+
+impl AttachedKeys {
+    /// Detaches `key` from its previous lease and attaches it to `lease`, if any. O(log keys).
+    pub fn bind(&mut self, key: &[u8], lease: LeaseId) {
+        let before = self.lease(key);
+        if before == lease {
+            return;
+        }
+        if before.is_some() {
+            self.leases.remove(key);
+            self.forget(before, key);
+        }
+        if lease.is_some() {
+            let key: Arc<[u8]> = key.into();
+            self.keys.entry(lease).or_default().insert(key.clone());
+            self.leases.insert(key, lease);
+        }
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    #[must_use]
+    pub fn lease(&self, key: &[u8]) -> LeaseId {
+        self.leases.get(key).copied().unwrap_or(LeaseId::NONE)
+    }
+
+    /// The keys attached to `lease`, in key order.
+    pub fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &[u8]> + '_ {
+        self.keys.get(&lease).into_iter().flatten().map(AsRef::as_ref)
+    }
+
+    /// Whether any key in `range` is attached to `lease` (to any lease if `None`). O(log keys).
+    #[must_use]
+    pub fn holds(&self, lease: Option<LeaseId>, range: &KeyRange) -> bool {
+        if range.is_empty() {
+            return false;
+        }
+        let bounds = bounds(range);
+        match lease {
+            None => self.leases.range::<[u8], _>(bounds).next().is_some(),
+            Some(lease) => {
+                let keys = self.keys.get(&lease);
+                keys.is_some_and(|keys| keys.range::<[u8], _>(bounds).next().is_some())
+            }
+        }
+    }
+
+    /// Removes and returns the first `max` bindings in `range`. The flag is true if none remain.
+    pub fn take(&mut self, range: &KeyRange, max: usize) -> (Vec<Binding>, bool) {
+        if range.is_empty() {
+            return (Vec::new(), true);
+        }
+        let mut inside = self.leases.range::<[u8], _>(bounds(range));
+        let taken = inside.by_ref().take(max).map(|(key, lease)| (key.clone(), *lease));
+        let taken: Vec<_> = taken.collect();
+        let all = inside.next().is_none();
+        for (key, _) in &taken {
+            self.bind(key, LeaseId::NONE);
+        }
+        (taken, all)
+    }
+
+    fn forget(&mut self, lease: LeaseId, key: &[u8]) {
+        if let Some(keys) = self.keys.get_mut(&lease) {
+            keys.remove(key);
+            if keys.is_empty() {
+                self.keys.remove(&lease);
+            }
+        }
+    }
+}
+
+fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    let end = range.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+    (Bound::Included(range.start.as_slice()), end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attached_keys_are_found_by_range() {
+        let mut index = AttachedKeys::default();
+        index.bind(b"b", LeaseId(1));
+        index.bind(b"d", LeaseId(2));
+        let holds = |lease, key: &str, end: &str| {
+            index.holds(lease, &KeyRange::from_request(key.as_bytes(), end.as_bytes()))
+        };
+        assert!(holds(None, "a", "c") && holds(None, "c", "\0") && !holds(None, "c", "d"));
+        assert!(holds(Some(LeaseId(1)), "a", "c") && !holds(Some(LeaseId(2)), "a", "c"));
+        assert!(!holds(Some(LeaseId(3)), "\0", "\0") && !holds(None, "d", "b"));
+    }
+
+    #[test]
+    fn keys_are_sorted_and_detaching_leaves_no_entries() {
+        let (one, two) = (LeaseId(1), LeaseId(-2));
+        let mut index = AttachedKeys::default();
+        ["b", "a", "c", "a"].iter().for_each(|key| index.bind(key.as_bytes(), one));
+        assert_eq!(index.keys(one).collect::<Vec<_>>(), [b"a", b"b", b"c"]);
+        index.bind(b"b", two);
+        assert_eq!(index.keys(one).collect::<Vec<_>>(), [b"a", b"c"], "a key has one lease");
+        assert_eq!([b"a", b"b", b"z"].map(|key| index.lease(key)), [one, two, LeaseId::NONE]);
+
+        ["a", "c", "b", "never bound"]
+            .iter()
+            .for_each(|key| index.bind(key.as_bytes(), LeaseId::NONE));
+        assert_eq!(index, AttachedKeys::default());
+    }
+
+    #[test]
+    fn bindings_in_a_range_are_removed_in_batches() {
+        let mut index = AttachedKeys::default();
+        for (n, key) in ["a", "b", "c", "d", "e"].iter().enumerate() {
+            index.bind(key.as_bytes(), LeaseId(1 + n as i64 % 2));
+        }
+        let range = KeyRange::from_request(b"b", b"e");
+        let (taken, all) = index.take(&range, 2);
+        let taken: Vec<_> = taken.iter().map(|(key, lease)| (&key[..], lease.0)).collect();
+        assert_eq!((taken, all), (vec![(&b"b"[..], 2), (&b"c"[..], 1)], false));
+        let (taken, all) = index.take(&range, 2);
+        assert_eq!((taken.len(), all), (1, true));
+        assert_eq!(index.take(&range, 2), (Vec::new(), true));
+        assert_eq!(index.take(&KeyRange::from_request(b"e", b"b"), 2), (Vec::new(), true));
+        assert_eq!(index.keys(LeaseId(1)).collect::<Vec<_>>(), [b"a", b"e"]);
+        assert_eq!(index.keys(LeaseId(2)).count(), 0);
+    }
+}

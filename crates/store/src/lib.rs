@@ -1,0 +1,34 @@
+//! The data model: versioned keys, leases, users, watchers and transactions, and the records that
+//! change them.
+//!
+//! **Invariants.** Everything here is synchronous and deterministic: the same calls in the same
+//! order give the same bytes on every member. Each value belongs to one thread; only frozen layers
+//! and checkpoint blocks are shared, and they are immutable.
+//!
+//! **It must not know** about files, sockets, clocks, threads or Raft. Time is an argument, and a
+//! checkpoint is a slice of bytes that someone else has mapped.
+//!
+//! ```text
+//! types           revisions, IDs, key ranges         limits   bounds on the work of one turn
+//! format_version  which release knows which format   sizes    the largest requests and messages
+//! redo            the replicated records             mvcc     keys and their versions
+//! txn             evaluates transactions             watch    watchers and their events
+//! lease           leases and their deadlines         auth     users, roles and permissions
+//! cluster         member names, URLs and IDs
+//! ```
+//!
+//! Two places in `mvcc` allow `unsafe`, both for measured costs that their comments give: a byte
+//! string behind a thin pointer, and reading a block that was validated when it was first used.
+#![deny(unsafe_code)]
+
+pub mod auth;
+pub mod cluster;
+pub mod format_version;
+pub mod lease;
+pub mod limits;
+pub mod mvcc;
+pub mod redo;
+pub mod sizes;
+pub mod txn;
+pub mod types;
+pub mod watch;

@@ -1,0 +1,78 @@
+//! Bounds on the work and memory of one turn. They are a value, not constants, so that tests and
+//! the simulation can reach them with a few keys while running the same code as the server.
+
+/// The bounds that an engine runs with. [`Default`] is [`Limits::SERVER`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// Writes in a full chunk of a large revision (R16). Applying them takes a few milliseconds.
+    pub chunk_writes: usize,
+    /// The next part of a large revision is proposed only while fewer bytes are in flight, so that
+    /// heartbeats do not queue behind it.
+    pub parts_window_bytes: usize,
+    /// How long a partly applied large revision postpones a checkpoint. A follower can wait
+    /// indefinitely for the frontier of the last part, while the quorum needs its checkpoint.
+    pub applying_ms: u64,
+    /// Keys that the ranges of one transaction may read more than once. A transaction is evaluated
+    /// in one turn, and reading a million keys takes about half a second.
+    pub txn_repeated_keys: usize,
+    /// Bytes of rows that a cross-shard transaction may gather. It exceeds the largest response,
+    /// because rows of a later shard can displace those of a sorted range.
+    pub txn_read_bytes: usize,
+    /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
+    /// turn took 2.5 s, which caused an election.
+    pub lease_keys: usize,
+    /// Soft limit on the total size of those keys.
+    pub lease_key_bytes: usize,
+    /// Soft limit on the keys per shard in one batch of lease revocations. A batch stops after the
+    /// lease that reaches it.
+    pub lease_batch_keys: usize,
+    /// Soft limit on the bytes of records that a follower applies in one turn.
+    pub apply_bytes: usize,
+    /// Soft limit on the bytes of entries in one response to a candidate that is catching up.
+    pub election_entries_bytes: usize,
+    /// A follower drops new entries while more bytes than this wait for its disk, and the leader
+    /// resends them. Otherwise they would fill its memory and delay its vote.
+    pub log_backlog_bytes: usize,
+    /// Versions that a shard adds to a digest in one step.
+    pub digest_versions: usize,
+}
+
+impl Limits {
+    /// The limits of a real member.
+    pub const SERVER: Limits = Limits {
+        chunk_writes: 4096,
+        parts_window_bytes: 2 << 20,
+        applying_ms: 10_000,
+        txn_repeated_keys: 1_000_000,
+        txn_read_bytes: 64 << 20,
+        lease_keys: 100_000,
+        lease_key_bytes: 16 << 20,
+        lease_batch_keys: 512,
+        apply_bytes: 1 << 20,
+        election_entries_bytes: 16 << 20,
+        log_backlog_bytes: 32 << 20,
+        digest_versions: 64,
+    };
+
+    /// Limits that a store with a handful of keys reaches.
+    pub const SMALL: Limits = Limits {
+        chunk_writes: 2,
+        parts_window_bytes: 32,
+        applying_ms: 200,
+        txn_repeated_keys: 10_000,
+        txn_read_bytes: 1 << 20,
+        lease_keys: 3,
+        lease_key_bytes: 128 << 10,
+        lease_batch_keys: 2,
+        apply_bytes: 64,
+        election_entries_bytes: 4 << 10,
+        log_backlog_bytes: 1 << 10,
+        digest_versions: 8,
+    };
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits::SERVER
+    }
+}

@@ -1,0 +1,521 @@
+//! The base: the member's latest checkpoint, memory-mapped and read in place.
+//!
+//! It consists of sorted, immutable blocks shared by all shards; each shard reads only the keys it
+//! owns. The caller maps the files. A block is verified on first access. If it is corrupt, every
+//! read of it fails and the base records the fault.
+
+mod block;
+mod cursor;
+mod history;
+mod row;
+#[cfg(test)]
+mod tests;
+
+pub use cursor::{Cursor, KeyRef};
+pub use history::{History, HistoryMerge, ReadAhead};
+pub use row::{BlockRef, Corrupt, Why};
+
+pub(super) use block::{
+    Block, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
+};
+pub(super) use row::Tally;
+
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use super::index::{hint, shared};
+use super::version::{Position, VersionRef};
+use crate::types::{KeyRange, LeaseId, Revision};
+use block::BlockView;
+
+/// A mapped file of blocks.
+pub type Mapped = Arc<dyn Image>;
+
+/// A file's contents, which must never change.
+pub trait Image: Send + Sync {
+    fn bytes(&self) -> &[u8];
+
+    /// Hints that `part` is about to be read sequentially. All other reads are random and do not
+    /// benefit from readahead.
+    fn will_read(&self, part: Range<usize>) {
+        let _ = part;
+    }
+
+    /// Evicts `part` from memory. It is read from disk again on the next access.
+    fn evict(&self, part: Range<usize>) {
+        let _ = part;
+    }
+}
+
+impl Image for Vec<u8> {
+    fn bytes(&self) -> &[u8] {
+        self
+    }
+}
+
+/// Block states. Values from [`BAD`] up encode a [`Why`].
+const UNTOUCHED: u8 = 0;
+const GOOD: u8 = 1;
+const BAD: u8 = 2;
+
+/// An immutable image of all keys with their versions up to one revision.
+///
+/// Besides the page cache, it needs about 200 bytes plus the first key per 256 KiB block. Methods
+/// are O(log blocks + log keys per block) unless stated otherwise. Verifying a block on first
+/// access takes about 50 µs.
+///
+/// Any method that reads a corrupt block returns [`Corrupt`].
+pub struct Base {
+    at: Revision,
+    blocks: Vec<BlockRef>,
+    first_keys: FirstKeys,
+    /// Each block's index into `files`.
+    file_of: Vec<u32>,
+    files: Vec<Mapped>,
+    states: Vec<AtomicU8>,
+    /// The number of live keys before each block, followed by the total.
+    live_before: Vec<u64>,
+    keys: u64,
+    versions: u64,
+    bytes: u64,
+    file_bytes: u64,
+    fault: OnceLock<Corrupt>,
+    bad_reads: AtomicU64,
+}
+
+/// A four-byte hint of each block's first key, so that a search rarely reads full keys.
+struct FirstKeys {
+    /// Length of the common prefix of all first keys. The hints are the four bytes after it.
+    skip: usize,
+    hints: Vec<u32>,
+}
+
+const _: () = {
+    const fn shared_by_cores<T: Send + Sync>() {}
+    shared_by_cores::<Base>();
+};
+
+impl fmt::Debug for Base {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Base")
+            .field("at", &self.at)
+            .field("blocks", &self.blocks.len())
+            .field("keys", &self.keys)
+            .field("versions", &self.versions)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Base {
+    /// Opens the image at revision `at`. `blocks` must be in key order; none is read. O(blocks).
+    ///
+    /// # Errors
+    /// [`Corrupt`] if a file is missing or too short, or if the blocks are not in order.
+    pub fn open(
+        at: Revision,
+        blocks: Vec<BlockRef>,
+        files: BTreeMap<u64, Mapped>,
+    ) -> Result<Base, Corrupt> {
+        let numbers: Vec<u64> = files.keys().copied().collect();
+        let files: Vec<Mapped> = files.into_values().collect();
+        let mut base = Base {
+            at,
+            first_keys: FirstKeys::of(&blocks),
+            file_of: Vec::with_capacity(blocks.len()),
+            states: blocks.iter().map(|_| AtomicU8::new(UNTOUCHED)).collect(),
+            live_before: Vec::with_capacity(blocks.len() + 1),
+            keys: 0,
+            versions: 0,
+            bytes: 0,
+            file_bytes: 0,
+            fault: OnceLock::new(),
+            bad_reads: AtomicU64::new(0),
+            files,
+            blocks,
+        };
+        let mut live = 0;
+        for (number, row) in base.blocks.iter().enumerate() {
+            let place = numbers.binary_search(&row.file);
+            let place = place.map_err(|_| corrupt(number, row, Why::Missing))?;
+            let file_bytes = base.files[place].bytes().len() as u64;
+            if row.offset.checked_add(u64::from(row.len)).is_none_or(|end| end > file_bytes) {
+                return Err(corrupt(number, row, Why::Truncated));
+            }
+            if let Some(before) = number.checked_sub(1).map(|before| &base.blocks[before]) {
+                let ascends = before.first_key < row.first_key;
+                let goes_on = before.first_key == row.first_key && before.keys == 0;
+                if !(if before.keys == 0 { goes_on } else { ascends }) {
+                    return Err(corrupt(number, row, Why::OutOfOrder));
+                }
+            }
+            base.file_of.push(place as u32);
+            base.live_before.push(live);
+            live += u64::from(row.live);
+            base.keys += u64::from(row.keys);
+            base.versions += u64::from(row.versions);
+            base.bytes += row.bytes;
+            base.file_bytes += u64::from(row.len);
+        }
+        base.live_before.push(live);
+        match base.blocks.last() {
+            Some(last) if last.keys == 0 => {
+                Err(corrupt(base.blocks.len() - 1, last, Why::OutOfOrder))
+            }
+            _ => Ok(base),
+        }
+    }
+
+    /// Marks the blocks that were already verified in `before` as verified here. O(blocks).
+    ///
+    /// This image must have been built from `before`. That guarantees that a reused block's keys
+    /// still sort before the next block.
+    pub fn keep_checks(&mut self, before: &Base) {
+        let checked = |number: &usize| before.states[*number].load(Ordering::Relaxed) == GOOD;
+        // Files are mapped once, so a reused block is at the same address.
+        let checked = (0..before.blocks.len()).filter(checked);
+        let checked: HashSet<_> = checked.map(|n| before.bytes_of(n).as_ptr_range()).collect();
+        for number in 0..self.blocks.len() {
+            if checked.contains(&self.bytes_of(number).as_ptr_range()) {
+                *self.states[number].get_mut() = GOOD;
+            }
+        }
+    }
+
+    /// Verifies `bytes`, a block's contents as read from disk, so that readers can skip the check.
+    /// Returns the offset at which its keys and values end.
+    ///
+    /// A failure is returned but not recorded as a fault of the image.
+    pub fn approve(&self, number: usize, bytes: &[u8]) -> Result<usize, Corrupt> {
+        let row = &self.blocks[number];
+        let view = BlockView::check(bytes, row, self.end_of(number), self.at)
+            .map_err(|why| corrupt(number, row, why))?;
+        self.states[number].store(GOOD, Ordering::Relaxed);
+        Ok(view.heap_bytes())
+    }
+
+    /// The exclusive upper bound of a block's keys.
+    fn end_of(&self, number: usize) -> Option<&[u8]> {
+        self.blocks.get(number + 1).map(|next| next.first_key.as_slice())
+    }
+
+    /// The image's revision. It contains everything visible at that revision and nothing newer.
+    #[must_use]
+    pub fn at(&self) -> Revision {
+        self.at
+    }
+
+    /// The descriptors of all blocks, in key order.
+    #[must_use]
+    pub fn blocks(&self) -> &[BlockRef] {
+        &self.blocks
+    }
+
+    /// The number of keys, including those whose latest version is a tombstone.
+    #[must_use]
+    pub fn keys(&self) -> u64 {
+        self.keys
+    }
+
+    /// The number of keys whose latest version is not a tombstone.
+    #[must_use]
+    pub fn live(&self) -> u64 {
+        self.live_before.last().copied().unwrap_or(0)
+    }
+
+    /// The number of versions, including tombstones.
+    #[must_use]
+    pub fn versions(&self) -> u64 {
+        self.versions
+    }
+
+    /// Key and value bytes of all versions. A key is counted once for each version.
+    #[must_use]
+    pub fn logical_bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Total size of all blocks, excluding the gaps between them.
+    #[must_use]
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// The first corruption detected, if any.
+    #[must_use]
+    pub fn fault(&self) -> Option<Corrupt> {
+        self.fault.get().cloned()
+    }
+
+    /// The number of reads that failed on a corrupt block. Callers compare it before and after
+    /// their reads to detect a possible failure.
+    #[must_use]
+    pub fn bad_reads(&self) -> u64 {
+        self.bad_reads.load(Ordering::Relaxed)
+    }
+
+    /// Records that block `number` is corrupt on disk. The block stays readable as long as its
+    /// mapped pages are intact.
+    pub fn condemn(&self, number: usize) {
+        let _ = self.fault.set(corrupt(number, &self.blocks[number], Why::Checksum));
+        self.bad_reads.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records that the disk cannot read `file` at `offset`. The containing block is treated as
+    /// corrupt and never accessed. Must be called before the image is first read.
+    pub fn avoid(&self, file: u64, offset: usize) {
+        let holds = |row: &BlockRef| row.file == file && row.part().contains(&offset);
+        if let Some(number) = self.blocks.iter().position(holds) {
+            let why = Why::Unreadable;
+            self.states[number].store(why.state(), Ordering::Relaxed);
+            let _ = self.fault.set(corrupt(number, &self.blocks[number], why));
+            self.bad_reads.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Verifies a block, even if it was verified before.
+    pub fn check_block(&self, number: usize) -> Result<(), Corrupt> {
+        self.check(number).map(|_| ())
+    }
+
+    /// Verifies every unverified block that may hold a key in `range`.
+    pub fn touch(&self, range: &KeyRange) -> Result<(), Corrupt> {
+        self.blocks_of(range).try_for_each(|number| self.view(number).map(|_| ()))
+    }
+
+    /// Verifies the block that holds the latest version of `key`, unless it is already verified.
+    pub fn touch_key(&self, key: &[u8]) -> Result<(), Corrupt> {
+        self.block_of(key).map_or(Ok(()), |number| self.view(number).map(|_| ()))
+    }
+
+    /// The latest version of `key`; it may be a tombstone.
+    pub fn newest(&self, key: &[u8]) -> Result<Option<VersionRef<'_>>, Corrupt> {
+        let Some(number) = self.block_of(key) else { return Ok(None) };
+        let view = self.view(number)?;
+        Ok(view.find(key).ok().and_then(|k| view.newest(k)))
+    }
+
+    /// The latest version of `key` at or before `at`; it may be a tombstone.
+    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<VersionRef<'_>>, Corrupt> {
+        self.parts_of(key, |view, k| view.at(k, at))
+    }
+
+    /// The version of `key` at exactly `position`; it may be a tombstone.
+    pub fn version_at(
+        &self,
+        key: &[u8],
+        position: Position,
+    ) -> Result<Option<VersionRef<'_>>, Corrupt> {
+        self.parts_of(key, |view, k| view.version_at(k, position))
+    }
+
+    /// The number of live keys before `key`. Reads at most one block.
+    pub fn rank(&self, key: &[u8]) -> Result<u64, Corrupt> {
+        let Some(number) = self.block_of(key) else { return Ok(0) };
+        let before = self.live_before[number];
+        if self.blocks[number].first_key == key {
+            return Ok(before);
+        }
+        let view = self.view(number)?;
+        Ok(before + view.live_before(view.lower_bound(key)))
+    }
+
+    /// A cursor over the keys in `range`, each with all its versions.
+    #[must_use]
+    pub fn cursor(&self, range: &KeyRange) -> Cursor<'_> {
+        Cursor::new(self, range)
+    }
+
+    /// The versions of keys in `ranges` with revisions in `from..=through`, in position order,
+    /// including tombstones. The ranges must not overlap.
+    #[must_use]
+    pub fn history<'a>(
+        &'a self,
+        ranges: &[KeyRange],
+        from: Revision,
+        through: Revision,
+    ) -> History<'a> {
+        self.history_from(ranges, (from, 0), through)
+    }
+
+    /// Like [`Base::history`], but can start in the middle of a revision.
+    pub(super) fn history_from<'a>(
+        &'a self,
+        ranges: &[KeyRange],
+        from: Position,
+        through: Revision,
+    ) -> History<'a> {
+        History::new(self, HistoryMerge::new(self, ranges, from, through))
+    }
+
+    /// Resumes a [paused](History::pause) iterator. It must have been created on this base.
+    #[must_use]
+    pub fn resume(&self, merge: HistoryMerge) -> History<'_> {
+        History::new(self, merge)
+    }
+
+    /// Visits every key whose latest version has a lease, in key order. Reads only blocks that
+    /// contain such keys.
+    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corrupt> {
+        for number in 0..self.blocks.len() {
+            if self.blocks[number].leased == 0 {
+                continue;
+            }
+            let view = self.view(number)?;
+            for newest in (0..view.keys()).filter_map(|k| view.newest(k)) {
+                if newest.lease.is_some() {
+                    visit(newest.key, newest.lease);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a view of a block, verifying it on first access.
+    #[inline]
+    fn view(&self, number: usize) -> Result<BlockView<'_>, Corrupt> {
+        // Relaxed is enough: no other data depends on the state, and a core that loads a stale one
+        // just verifies the block again.
+        match self.states[number].load(Ordering::Relaxed) {
+            GOOD => Ok(BlockView::trusted(self.bytes_of(number), &self.blocks[number])),
+            UNTOUCHED => self.check(number),
+            bad => {
+                self.bad_reads.fetch_add(1, Ordering::Relaxed);
+                let why = Why::from_state(bad).unwrap_or(Why::Content);
+                Err(corrupt(number, &self.blocks[number], why))
+            }
+        }
+    }
+
+    #[cold]
+    fn check(&self, number: usize) -> Result<BlockView<'_>, Corrupt> {
+        let row = &self.blocks[number];
+        self.will_read(number, 0);
+        match BlockView::check(self.bytes_of(number), row, self.end_of(number), self.at) {
+            Ok(view) => {
+                // A block once found corrupt stays corrupt, since reads of it have already failed.
+                let _ = self.states[number].compare_exchange(
+                    UNTOUCHED,
+                    GOOD,
+                    Ordering::Relaxed,
+                    Ordering::Relaxed,
+                );
+                Ok(view)
+            }
+            Err(why) => {
+                self.states[number].store(why.state(), Ordering::Relaxed);
+                self.bad_reads.fetch_add(1, Ordering::Relaxed);
+                let corrupt = corrupt(number, row, why);
+                let _ = self.fault.set(corrupt.clone());
+                Err(corrupt)
+            }
+        }
+    }
+
+    /// Prefetches a block from offset `from` to its end.
+    pub fn will_read(&self, number: usize, from: usize) {
+        self.will_read_part(number, from..self.blocks[number].len as usize);
+    }
+
+    fn will_read_part(&self, number: usize, part: Range<usize>) {
+        let start = self.blocks[number].part().start;
+        self.files[self.file_of[number] as usize].will_read(start + part.start..start + part.end);
+    }
+
+    /// Evicts a block's keys and values from memory, but keeps its index columns.
+    pub fn evict_entries(&self, number: usize) {
+        let Ok(view) = self.view(number) else { return };
+        let start = self.blocks[number].part().start;
+        self.files[self.file_of[number] as usize].evict(start..start + view.heap_bytes());
+    }
+
+    /// A block's raw bytes.
+    #[must_use]
+    pub fn bytes_of(&self, number: usize) -> &[u8] {
+        let row = &self.blocks[number];
+        let file = self.files[self.file_of[number] as usize].bytes();
+        // `open` checked the bounds. If the file has shrunk since, the block fails verification.
+        file.get(row.part()).unwrap_or_default()
+    }
+
+    /// The only block that can hold the latest version of `key`.
+    #[inline]
+    fn block_of(&self, key: &[u8]) -> Option<usize> {
+        self.first_keys.upper_bound(key, &self.blocks).checked_sub(1)
+    }
+
+    /// The blocks that may hold a key in `range`.
+    fn blocks_of(&self, range: &KeyRange) -> std::ops::Range<usize> {
+        if range.is_empty() {
+            return 0..0;
+        }
+        let mut first = self.block_of(&range.start).unwrap_or(0);
+        while self.continues(first) {
+            first -= 1;
+        }
+        let end = range.end.as_deref();
+        first..end.map_or(self.blocks.len(), |end| {
+            self.blocks.partition_point(|row| row.first_key.as_slice() < end)
+        })
+    }
+
+    /// Whether the block continues the previous block's key.
+    fn continues(&self, number: usize) -> bool {
+        number.checked_sub(1).is_some_and(|before| self.blocks[before].keys == 0)
+    }
+
+    /// Calls `find` on the blocks that hold versions of `key`, latest first, until it returns
+    /// `Some`.
+    fn parts_of<'a>(
+        &'a self,
+        key: &[u8],
+        find: impl Fn(BlockView<'a>, usize) -> Option<VersionRef<'a>>,
+    ) -> Result<Option<VersionRef<'a>>, Corrupt> {
+        let Some(mut number) = self.block_of(key) else { return Ok(None) };
+        loop {
+            let view = self.view(number)?;
+            let Ok(k) = view.find(key) else { return Ok(None) };
+            let found = find(view, k);
+            if found.is_some() || !self.continues(number) {
+                return Ok(found);
+            }
+            number -= 1;
+        }
+    }
+}
+
+impl FirstKeys {
+    fn of(blocks: &[BlockRef]) -> FirstKeys {
+        let skip = match (blocks.first(), blocks.last()) {
+            (Some(first), Some(last)) => shared(&first.first_key, &last.first_key),
+            _ => 0,
+        };
+        // If the blocks are out of order, a key may be shorter than the prefix. `open` rejects that
+        // later.
+        let hints = blocks.iter().map(|row| hint(row.first_key.get(skip..).unwrap_or(&[]), 0));
+        FirstKeys { skip, hints: hints.collect() }
+    }
+
+    /// The number of blocks whose first key is at or before `key`.
+    #[inline]
+    fn upper_bound(&self, key: &[u8], blocks: &[BlockRef]) -> usize {
+        let Some(first) = blocks.first() else { return 0 };
+        let compared = self.skip.min(key.len());
+        match key[..compared].cmp(&first.first_key[..compared]) {
+            std::cmp::Ordering::Less => return 0,
+            std::cmp::Ordering::Greater => return blocks.len(),
+            std::cmp::Ordering::Equal if compared < self.skip => return 0,
+            std::cmp::Ordering::Equal => {}
+        }
+        let wanted = hint(key, self.skip);
+        let low = self.hints.partition_point(|hint| *hint < wanted);
+        let same = self.hints[low..].partition_point(|hint| *hint == wanted);
+        low + blocks[low..low + same].partition_point(|row| row.first_key.as_slice() <= key)
+    }
+}
+
+fn corrupt(block: usize, row: &BlockRef, why: Why) -> Corrupt {
+    Corrupt { file: row.file, block, offset: row.offset, why }
+}

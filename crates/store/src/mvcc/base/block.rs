@@ -1,0 +1,464 @@
+//! The block format of the base, and how a block is searched and verified. A block is a columnar
+//! rkyv archive of sorted keys with all their versions.
+
+use std::cmp::Ordering;
+use std::ops::Range;
+
+use rkyv::primitive::ArchivedU32;
+use rkyv::rancor::Failure;
+use rkyv::{Archive, Serialize};
+
+use super::super::index::{hint, shared};
+use super::super::version::{Position, VersionRef};
+use super::row::{BlockRef, Tally, Why};
+use crate::types::{LeaseId, Revision};
+
+/// Bits in an entry's flags byte.
+const TOMBSTONE: u8 = 1;
+const FIRST: u8 = 2;
+const LEASED: u8 = 4;
+
+/// Upper bound on a version's size in a block, excluding its value: `places`, `order`, flags and
+/// three i64 fields.
+pub(in crate::mvcc) const VERSION_COST: usize = 16 + 4 + 1 + 24;
+
+/// Hints per entry of `tops`. A group fills two cache lines.
+const GROUP: usize = 32;
+
+/// K sorted keys and their V versions. A key's versions are contiguous, oldest first.
+///
+/// ```text
+/// heap       the entries of all versions, concatenated
+/// order      V × u32        version indexes, sorted by (revision, sub)
+/// live       ⌈K/64⌉ × u64   bit k: the latest version of key k is not a tombstone
+/// firsts     K × u32        index of the key's first version; empty if every key has one version
+/// places     V × (revision i64, sub u32, offset of the entry in heap u32)
+/// hints      K × u32        four bytes of the key after the common prefix, big-endian
+/// tops       ⌊K/32⌋ × u32   the last hint of each group of 32
+/// skip       u32            length of the common prefix of all keys
+/// goes_on    bool           the next block has newer versions of the only key
+/// continues  bool           the previous block has older versions of the only key
+/// ```
+///
+/// An entry consists of:
+///
+/// - the key length (u32) and the key, only for a key's first version in the block,
+/// - a flags byte (1: tombstone; 2: create revision equals mod revision and version is 1; 4: has a
+///   lease),
+/// - create revision and version (i64 each), unless flag 1 or 2 is set,
+/// - the lease (i64), if flag 4 is set,
+/// - the value, up to the end of the entry.
+///
+/// A key with one version therefore has an overhead of 29 bytes and one bit. A lookup incurs five
+/// cache misses: the archive root, `tops`, `hints`, `places` and the entry.
+#[derive(Archive, Serialize)]
+pub(in crate::mvcc) struct Block {
+    pub(in crate::mvcc) heap: Vec<u8>,
+    pub(in crate::mvcc) order: Vec<u32>,
+    pub(in crate::mvcc) live: Vec<u64>,
+    pub(in crate::mvcc) firsts: Vec<u32>,
+    pub(in crate::mvcc) places: Vec<VersionPlace>,
+    pub(in crate::mvcc) hints: Vec<u32>,
+    pub(in crate::mvcc) tops: Vec<u32>,
+    pub(in crate::mvcc) skip: u32,
+    pub(in crate::mvcc) goes_on: bool,
+    pub(in crate::mvcc) continues: bool,
+}
+
+/// The position of a version, and the offset of its entry.
+#[derive(Archive, Serialize, Clone, Copy)]
+pub(in crate::mvcc) struct VersionPlace {
+    pub(in crate::mvcc) modified: i64,
+    pub(in crate::mvcc) sub: u32,
+    /// Offset of the entry in the heap.
+    pub(in crate::mvcc) at: u32,
+}
+
+const _: () = assert!(size_of::<ArchivedVersionPlace>() == 16, "must match the documented layout");
+const _: () = assert!(size_of::<ArchivedBlock>() == 62, "must match the documented layout");
+
+/// The last hint of each group.
+pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
+    hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
+}
+
+/// Appends the length-prefixed key that starts the entry of a key's first version.
+pub(in crate::mvcc) fn push_key(key: &[u8], heap: &mut Vec<u8>) {
+    let len = u32::try_from(key.len()).expect("keys are bounded by the request size");
+    heap.extend_from_slice(&len.to_le_bytes());
+    heap.extend_from_slice(key);
+}
+
+/// Appends a version's entry, except for the key.
+pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>) {
+    let tombstone = version.is_tombstone();
+    let first = version.version == 1 && version.create == version.modified;
+    let leased = version.lease.is_some() && !tombstone;
+    let flag = |set: bool, flag: u8| if set { flag } else { 0 };
+    heap.push(flag(tombstone, TOMBSTONE) | flag(first, FIRST) | flag(leased, LEASED));
+    if !first && !tombstone {
+        heap.extend_from_slice(&version.create.0.to_le_bytes());
+        heap.extend_from_slice(&version.version.to_le_bytes());
+    }
+    if leased {
+        heap.extend_from_slice(&version.lease.0.to_le_bytes());
+    }
+    heap.extend_from_slice(version.value);
+}
+
+/// A verified block, read in place.
+///
+/// No method panics, even if the bytes change after verification: an out-of-bounds offset yields an
+/// empty key or no version.
+#[derive(Clone, Copy)]
+pub(in crate::mvcc) struct BlockView<'a> {
+    block: &'a ArchivedBlock,
+    /// The first key, used for the common prefix. It comes from the descriptor, which is more
+    /// likely to be in the CPU cache than the block.
+    first_key: &'a [u8],
+}
+
+impl<'a> BlockView<'a> {
+    /// `bytes` must already have passed [`BlockView::check`].
+    pub(super) fn trusted(bytes: &'a [u8], row: &'a BlockRef) -> BlockView<'a> {
+        // SAFETY: the caller has verified this block with `BlockView::check`, which includes rkyv's
+        // validation of the archive, and a mapped checkpoint is never modified.
+        #[allow(unsafe_code)]
+        let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(bytes) };
+        BlockView { block, first_key: &row.first_key }
+    }
+
+    /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
+    /// the contents match the descriptor `row`. All keys must be below `until`, and all revisions
+    /// at most `at`.
+    pub(super) fn check(
+        bytes: &'a [u8],
+        row: &'a BlockRef,
+        until: Option<&[u8]>,
+        at: Revision,
+    ) -> Result<BlockView<'a>, Why> {
+        if crc32c::crc32c(bytes) != row.crc {
+            return Err(Why::Checksum);
+        }
+        let block =
+            rkyv::access::<ArchivedBlock, Failure>(bytes).map_err(|Failure| Why::Archive)?;
+        let view = BlockView { block, first_key: &row.first_key };
+        let tally = view.tally().ok_or(Why::Content)?;
+        let inside = until.is_none_or(|until| block.goes_on || view.last_key() < until);
+        if !inside || tally.newest > at || !tally.agrees(row, block.goes_on || block.continues) {
+            return Err(Why::Row);
+        }
+        Ok(view)
+    }
+
+    pub(in crate::mvcc) fn keys(&self) -> usize {
+        self.block.hints.len()
+    }
+
+    /// The size of the heap, which is at the start of the archive.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.block.heap.len()
+    }
+
+    pub(super) fn versions(&self) -> usize {
+        self.block.places.len()
+    }
+
+    #[inline]
+    pub(super) fn key(&self, k: usize) -> &'a [u8] {
+        self.entry(self.first(k)).and_then(split_key).unwrap_or_default().0
+    }
+
+    /// Compares key `k` with `key`, reading it only if the hints are equal.
+    ///
+    /// `is_ahead` promises that `key` is in the base at index `k` or later. Equal hints then prove
+    /// equality without a read, provided that the next key's hint differs.
+    #[inline]
+    pub(super) fn compare(&self, k: usize, key: &[u8], is_ahead: bool) -> Ordering {
+        let skip = match self.compare_shared(key) {
+            Ok(skip) => skip,
+            Err(all) => return all,
+        };
+        let hints = self.block.hints.as_slice();
+        let (wanted, of) = (hint(key, skip), |k: usize| hints.get(k).map(|h| h.to_native()));
+        match of(k).cmp(&Some(wanted)) {
+            Ordering::Equal if is_ahead && of(k + 1).is_some_and(|next| next != wanted) => {
+                Ordering::Equal
+            }
+            Ordering::Equal => self.key(k).cmp(key),
+            unequal => unequal,
+        }
+    }
+
+    /// Returns the length of the block's common prefix if `key` starts with it, and otherwise how
+    /// every key in the block compares with `key`.
+    #[inline]
+    fn compare_shared(&self, key: &[u8]) -> Result<usize, Ordering> {
+        let skip = (self.block.skip.to_native() as usize).min(self.first_key.len());
+        let compared = skip.min(key.len());
+        match self.first_key[..compared].cmp(&key[..compared]) {
+            // `key` is shorter than the common prefix, so it is before all keys.
+            Ordering::Equal if compared < skip => Err(Ordering::Greater),
+            Ordering::Equal => Ok(skip),
+            unequal => Err(unequal),
+        }
+    }
+
+    /// Returns the index of `key`, or `Err` with the index of the first greater key.
+    #[inline]
+    pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
+        let skip = match self.compare_shared(key) {
+            Ok(skip) => skip,
+            Err(Ordering::Less) => return Err(self.keys()),
+            Err(_) => return Err(0),
+        };
+        let wanted = hint(key, skip);
+        // Count rather than binary search: the loads are independent, so cache lines are fetched in
+        // parallel.
+        let below = |hints: &[ArchivedU32]| {
+            hints.iter().map(|h| u32::from(h.to_native() < wanted)).sum::<u32>() as usize
+        };
+        let hints = self.block.hints.as_slice();
+        let group = (GROUP * below(self.block.tops.as_slice())).min(hints.len());
+        let mut low = group + below(&hints[group..hints.len().min(group + GROUP)]);
+        let same = |at: usize| hints.get(at).is_some_and(|h| h.to_native() == wanted);
+        let mut high = low + usize::from(same(low));
+        if high > low && same(high) {
+            high += hints[high..].partition_point(|h| h.to_native() == wanted);
+        }
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.key(middle).cmp(key) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Equal => return Ok(middle),
+                Ordering::Greater => high = middle,
+            }
+        }
+        Err(low)
+    }
+
+    /// The number of keys before `key`.
+    pub(super) fn lower_bound(&self, key: &[u8]) -> usize {
+        self.find(key).unwrap_or_else(|at| at)
+    }
+
+    /// The indexes of key `k`'s versions.
+    #[inline]
+    pub(super) fn versions_of(&self, k: usize) -> Range<usize> {
+        self.first(k)..self.first(k + 1)
+    }
+
+    /// The index of the key that version `v` belongs to.
+    pub(super) fn key_of(&self, v: usize) -> usize {
+        if self.block.firsts.is_empty() {
+            return v;
+        }
+        self.block.firsts.partition_point(|first| first.to_native() as usize <= v).saturating_sub(1)
+    }
+
+    /// Decodes version `v`, which must belong to key `k`.
+    #[inline]
+    pub(super) fn version(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
+        let (modified, sub) = self.position(v)?;
+        let entry = self.entry(v)?;
+        let first = self.first(k);
+        let (key, rest) = split_key(if v == first { entry } else { self.entry(first)? })?;
+        let rest = if v == first { rest } else { entry };
+        let (&flags, rest) = rest.split_first()?;
+        let (create, version, rest) = match flags & (FIRST | TOMBSTONE) {
+            0 => {
+                let (create, rest) = rest.split_first_chunk()?;
+                let (version, rest) = rest.split_first_chunk()?;
+                (Revision(i64::from_le_bytes(*create)), i64::from_le_bytes(*version), rest)
+            }
+            FIRST => (modified, 1, rest),
+            _ => (Revision::ZERO, 0, rest),
+        };
+        let (lease, value) = match flags & LEASED {
+            0 => (LeaseId::NONE, rest),
+            _ => {
+                let (lease, value) = rest.split_first_chunk()?;
+                (LeaseId(i64::from_le_bytes(*lease)), value)
+            }
+        };
+        Some(VersionRef { key, value, create, modified, sub, version, lease })
+    }
+
+    /// The latest version of key `k`.
+    #[inline]
+    pub(super) fn newest(&self, k: usize) -> Option<VersionRef<'a>> {
+        self.version(k, self.first(k + 1).checked_sub(1)?)
+    }
+
+    /// The latest version of key `k` at or before `at`.
+    #[inline]
+    pub(super) fn at(&self, k: usize, at: Revision) -> Option<VersionRef<'a>> {
+        let versions = self.versions_of(k);
+        let places = self.block.places.get(versions.clone())?;
+        let newest = places.last().is_some_and(|place| place.modified.to_native() <= at.0);
+        let above = match newest {
+            true => places.len(),
+            false => places.partition_point(|place| place.modified.to_native() <= at.0),
+        };
+        self.version(k, versions.start + above.checked_sub(1)?)
+    }
+
+    /// The version of key `k` at exactly `position`.
+    pub(super) fn version_at(&self, k: usize, position: Position) -> Option<VersionRef<'a>> {
+        let mut versions = self.versions_of(k);
+        while versions.start < versions.end {
+            let middle = versions.start.midpoint(versions.end);
+            match self.position(middle)?.cmp(&position) {
+                Ordering::Less => versions.start = middle + 1,
+                Ordering::Equal => return self.version(k, middle),
+                Ordering::Greater => versions.end = middle,
+            }
+        }
+        None
+    }
+
+    #[inline]
+    pub(super) fn position(&self, v: usize) -> Option<Position> {
+        let place = self.block.places.get(v)?;
+        Some((Revision(place.modified.to_native()), place.sub.to_native()))
+    }
+
+    /// The index of the `place`-th version in revision order.
+    pub(super) fn ordered(&self, place: usize) -> Option<usize> {
+        number(&self.block.order, place)
+    }
+
+    /// The number of versions before position `from`.
+    pub(super) fn older(&self, from: Position) -> usize {
+        let older = |v: usize| self.position(v).is_some_and(|position| position < from);
+        self.block.order.partition_point(|v| older(v.to_native() as usize))
+    }
+
+    /// The number of live keys among the first `k`.
+    pub(super) fn live_before(&self, k: usize) -> u64 {
+        let words = self.block.live.as_slice();
+        let whole: u32 = words.iter().take(k / 64).map(|word| word.to_native().count_ones()).sum();
+        let part = words.get(k / 64).map_or(0, |word| word.to_native() & ((1 << (k % 64)) - 1));
+        u64::from(whole + part.count_ones())
+    }
+
+    #[inline]
+    fn entry(&self, v: usize) -> Option<&'a [u8]> {
+        self.block.heap.get(self.entry_part(v)?)
+    }
+
+    /// The byte range of version `v`'s entry, in both the heap and the block.
+    #[inline]
+    pub(super) fn entry_part(&self, v: usize) -> Option<Range<usize>> {
+        let start = self.block.places.get(v)?.at.to_native() as usize;
+        let next = self.block.places.get(v + 1);
+        let end = next.map_or(self.block.heap.len(), |next| next.at.to_native() as usize);
+        Some(start..end)
+    }
+
+    fn last_key(&self) -> &'a [u8] {
+        self.key(self.keys().saturating_sub(1))
+    }
+
+    /// The index of key `k`'s first version, or the version count if `k` is one past the last key.
+    #[inline]
+    fn first(&self, k: usize) -> usize {
+        if self.block.firsts.is_empty() {
+            return k;
+        }
+        number(&self.block.firsts, k).unwrap_or(self.versions())
+    }
+
+    /// Validates the contents and returns their summary, or `None` if an order or offset is
+    /// invalid.
+    fn tally(&self) -> Option<Tally> {
+        let (block, keys, versions) = (self.block, self.keys(), self.versions());
+        let sized = keys > 0
+            && (block.firsts.len() == keys || block.firsts.is_empty() && versions == keys)
+            && block.order.len() == versions
+            && block.live.len() == keys.div_ceil(64)
+            && (keys == 1 || !block.goes_on && !block.continues)
+            && block.places.first()?.at.to_native() == 0
+            && self.first(0) == 0;
+        let hints = block.hints.as_slice();
+        let tops = hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]);
+        if !sized || !tops.eq(block.tops.iter().copied()) {
+            return None;
+        }
+        let (first, last) = (self.key(0), self.last_key());
+        let skip = block.skip.to_native() as usize;
+        if skip != shared(first, last) || self.first_key != first {
+            return None;
+        }
+        let mut tally = Tally::default();
+        let mut before: Option<&[u8]> = None;
+        for k in 0..keys {
+            let (key, numbers) = (self.key(k), self.versions_of(k));
+            let ascends =
+                before.is_none_or(|before| before < key) && key.starts_with(&first[..skip]);
+            if !ascends
+                || numbers.is_empty()
+                || number(&block.hints, k)? != hint(key, skip) as usize
+            {
+                return None;
+            }
+            before = Some(key);
+            let whole = self.check_versions(k)?;
+            let live = block.live.get(k / 64)?.to_native() >> (k % 64) & 1 == 1;
+            if live != (whole.live == 1) {
+                return None;
+            }
+            tally.merge(&if block.goes_on { whole.part() } else { whole });
+        }
+        let spare = block.live.last()?.to_native().checked_shr((keys - 1) as u32 % 64 + 1);
+        (spare.unwrap_or(0) == 0 && self.order_ascends()?).then_some(tally)
+    }
+
+    /// Validates key `k`'s versions and returns their summary.
+    fn check_versions(&self, k: usize) -> Option<Tally> {
+        let (first, numbers) = (self.first(k), self.versions_of(k));
+        let mut before: Option<Position> = None;
+        for v in numbers.clone() {
+            let (position, version, entry) =
+                (self.position(v)?, self.version(k, v)?, self.entry(v)?);
+            let rest = if v == first { split_key(entry)?.1 } else { entry };
+            let flags = *rest.first()?;
+            let is_valid = match flags & TOMBSTONE {
+                0 => version.version > 0 && version.create.0 > 0,
+                _ => flags == TOMBSTONE && version.value.is_empty(),
+            };
+            let known = flags & !(TOMBSTONE | FIRST | LEASED) == 0;
+            let leased = flags & LEASED == 0 || version.lease.is_some();
+            if !(is_valid && known && leased) || position.0.0 <= 0 || before >= Some(position) {
+                return None;
+            }
+            before = Some(position);
+        }
+        Some(Tally::of(self.key(k), numbers.map_while(|v| self.version(k, v))))
+    }
+
+    fn order_ascends(&self) -> Option<bool> {
+        // Strictly ascending positions rule out duplicates, so `order` is a permutation.
+        let mut before: Option<Position> = None;
+        for place in 0..self.versions() {
+            let position = self.position(self.ordered(place)?)?;
+            if before >= Some(position) {
+                return Some(false);
+            }
+            before = Some(position);
+        }
+        Some(true)
+    }
+}
+
+/// Splits the entry of a first version into the key and the rest.
+#[inline]
+pub(in crate::mvcc) fn split_key(entry: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (len, rest) = entry.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*len) as usize)
+}
+
+#[inline]
+fn number(column: &[ArchivedU32], at: usize) -> Option<usize> {
+    column.get(at).map(|n| n.to_native() as usize)
+}

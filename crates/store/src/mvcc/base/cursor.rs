@@ -1,0 +1,208 @@
+//! A cursor that iterates over the base's keys in order, each with all its versions.
+
+use std::cmp::Ordering;
+
+use super::block::BlockView;
+use super::{Base, BlockRef, Corrupt};
+use crate::types::{KeyRange, Revision};
+
+use super::super::version::VersionRef;
+
+/// A cursor over a key range. [`Cursor::peek`] does not allocate, and advancing within a block does
+/// not read it.
+pub struct Cursor<'a> {
+    base: &'a Base,
+    /// The block of the next key.
+    block: usize,
+    open: Option<CurrentBlock<'a>>,
+    /// Whether any block has been opened yet.
+    begun: bool,
+    /// The first block after the range.
+    end: usize,
+    range: KeyRange,
+}
+
+struct CurrentBlock<'a> {
+    view: BlockView<'a>,
+    /// Index of the next key.
+    next: usize,
+    /// Index of the first key after the range.
+    end: usize,
+    /// How many of the block's keys were read, and how many skipped.
+    read: usize,
+    passed: usize,
+}
+
+/// A key in the base with its versions (at least one). Both are read lazily.
+#[derive(Clone, Copy)]
+pub struct KeyRef<'a> {
+    base: &'a Base,
+    /// The block that holds its latest versions.
+    block: usize,
+    view: BlockView<'a>,
+    number: usize,
+}
+
+impl<'a> Cursor<'a> {
+    pub(super) fn new(base: &'a Base, range: &KeyRange) -> Cursor<'a> {
+        let blocks = base.blocks_of(range);
+        let range = range.clone();
+        Cursor { base, block: blocks.start, open: None, begun: false, end: blocks.end, range }
+    }
+
+    /// Returns the next key, or `None` at the end. If the key's block is corrupt, this fails and
+    /// [`Cursor::advance`] skips the block.
+    pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, Corrupt> {
+        let found = self.settle()?.map(|open| (open.view, open.next));
+        let (base, block) = (self.base, self.block);
+        Ok(found.map(|(view, number)| KeyRef { base, block, view, number }))
+    }
+
+    /// Compares the next key with `key`. Returns `None` at the end.
+    ///
+    /// Avoids reading the next key where possible. That is almost always the case if `is_ahead` is
+    /// set, by which the caller promises that `key` is among the base's remaining keys.
+    #[inline]
+    pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Result<Option<Ordering>, Corrupt> {
+        Ok(self.settle()?.map(|open| open.view.compare(open.next, key, is_ahead)))
+    }
+
+    /// Moves past the key that [`Cursor::peek`] returned, or past the block that it failed to read.
+    pub fn advance(&mut self) {
+        match &mut self.open {
+            Some(open) => {
+                open.next += 1;
+                open.read += 1;
+            }
+            None => {
+                while self.base.blocks.get(self.block).is_some_and(|row| row.keys == 0) {
+                    self.block += 1;
+                }
+                self.block += 1;
+            }
+        }
+    }
+
+    /// Like [`Cursor::advance`], for a key that was not read.
+    #[inline]
+    pub fn pass(&mut self) {
+        if let Some(open) = &mut self.open {
+            open.next += 1;
+            open.passed += 1;
+        }
+    }
+
+    /// Opens the block of the next key, if there is one.
+    #[inline]
+    fn settle(&mut self) -> Result<Option<&CurrentBlock<'a>>, Corrupt> {
+        while self.open.as_ref().is_none_or(|open| open.next >= open.end) {
+            let before = self.open.take();
+            self.block += usize::from(before.is_some());
+            if self.block >= self.end {
+                return Ok(None);
+            }
+            // Prefetch the next block if more keys were read than skipped in the previous one.
+            if before.is_some_and(|before| before.read > before.passed) {
+                self.base.will_read(self.block, 0);
+            }
+            self.open_block()?;
+        }
+        Ok(self.open.as_ref())
+    }
+
+    /// Opens the current block. If its key spans several blocks, verifies them all and moves to the
+    /// last.
+    fn open_block(&mut self) -> Result<(), Corrupt> {
+        while self.base.blocks[self.block].keys == 0 {
+            self.base.view(self.block)?;
+            self.block += 1;
+        }
+        let view = self.base.view(self.block)?;
+        // Only the first block can have keys before the range, and only the last one keys after it.
+        let next = if self.begun { 0 } else { view.lower_bound(&self.range.start) };
+        let end = match &self.range.end {
+            Some(end) if self.block + 1 == self.end => view.lower_bound(end),
+            _ => view.keys(),
+        };
+        self.begun = true;
+        self.open = Some(CurrentBlock { view, next, end, read: 0, passed: 0 });
+        Ok(())
+    }
+}
+
+impl<'a> KeyRef<'a> {
+    #[must_use]
+    pub fn key(&self) -> &'a [u8] {
+        self.view.key(self.number)
+    }
+
+    /// The number of versions.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        let own = self.view.versions_of(self.number).len();
+        own + self.earlier().map(|block| self.base.blocks[block].versions as usize).sum::<usize>()
+    }
+
+    /// Always false: every key of the base has a version.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        false
+    }
+
+    /// The version at `index`, counting from the oldest.
+    #[must_use]
+    pub fn get(&self, index: usize) -> Option<VersionRef<'a>> {
+        let mut index = index;
+        for block in self.earlier() {
+            let versions = self.base.blocks[block].versions as usize;
+            if index < versions {
+                return self.base.view(block).ok()?.version(0, index);
+            }
+            index -= versions;
+        }
+        let own = self.view.versions_of(self.number);
+        if index < own.len() { self.view.version(self.number, own.start + index) } else { None }
+    }
+
+    /// All versions, oldest first.
+    pub fn versions(&self) -> impl Iterator<Item = VersionRef<'a>> {
+        let key = *self;
+        (0..key.len()).map_while(move |index| key.get(index))
+    }
+
+    /// The earlier blocks that hold older versions of the key, and the versions in its last block.
+    pub(in crate::mvcc) fn parts(
+        &self,
+    ) -> (&'a [BlockRef], impl Iterator<Item = VersionRef<'a>> + use<'a>) {
+        let (view, number) = (self.view, self.number);
+        let newest = view.versions_of(number).map_while(move |v| view.version(number, v));
+        (&self.base.blocks[self.earlier()], newest)
+    }
+
+    /// The latest version; it may be a tombstone.
+    #[must_use]
+    pub fn newest(&self) -> Option<VersionRef<'a>> {
+        self.view.newest(self.number)
+    }
+
+    /// The latest version at or before `at`; it may be a tombstone.
+    #[must_use]
+    pub fn at(&self, at: Revision) -> Option<VersionRef<'a>> {
+        self.view.at(self.number, at).or_else(|| {
+            let views = self.earlier().rev().filter_map(|block| self.base.view(block).ok());
+            views.into_iter().find_map(|view| view.at(0, at))
+        })
+    }
+
+    /// The earlier blocks that hold older versions of the key. The cursor has already verified
+    /// them.
+    fn earlier(&self) -> std::ops::Range<usize> {
+        let mut first = self.block;
+        if self.number == 0 {
+            while self.base.continues(first) {
+                first -= 1;
+            }
+        }
+        first..self.block
+    }
+}

@@ -1,0 +1,281 @@
+//! Iterates over the base's versions in write order.
+//!
+//! Each block indexes its versions by revision, and this module merges those indexes. A block is
+//! opened only when the merge reaches its oldest revision.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+use std::ops::Range;
+
+use super::super::version::{Position, VersionRef};
+use super::block::BlockView;
+use super::{Base, Corrupt};
+use crate::types::{KeyRange, Revision};
+
+/// If the ranges cover less than 1/N of a block's versions, sorting those is preferred to scanning
+/// the block's revision order.
+const PICKED_SHARE: usize = 8;
+
+/// How far [`ReadAhead`] prefetches. Each version counts as at least a page, so this is at most
+/// 2,048 versions.
+const READ_AHEAD_BYTES: usize = 8 << 20;
+const PAGE_BYTES: usize = 4096;
+
+/// Iterates over versions in position order. After an error it skips the corrupt block.
+///
+/// O(log blocks) per version, and for each block a search in its order, or a sort of the versions
+/// in the ranges.
+pub struct History<'a> {
+    base: &'a Base,
+    merge: HistoryMerge,
+}
+
+/// The state of a paused [`History`], valid only for the same base.
+#[derive(Debug)]
+pub struct HistoryMerge {
+    ranges: Vec<KeyRange>,
+    from: Position,
+    through: Revision,
+    /// The position of each source's next version, or a lower bound if its block is not open yet.
+    next: BinaryHeap<Reverse<(Position, usize)>>,
+    sources: Vec<BlockSource>,
+}
+
+#[derive(Debug)]
+struct BlockSource {
+    block: usize,
+    /// `None` until the block is opened.
+    walk: Option<Walk>,
+}
+
+#[derive(Debug)]
+enum Walk {
+    /// Scans the block's revision order from `place`, skipping versions whose index is not in
+    /// `wanted`.
+    Order { place: usize, wanted: Vec<Range<usize>> },
+    /// The indexes of the remaining versions, in reverse order.
+    Picked(Vec<usize>),
+}
+
+impl HistoryMerge {
+    pub(super) fn new(
+        base: &Base,
+        ranges: &[KeyRange],
+        from: Position,
+        through: Revision,
+    ) -> HistoryMerge {
+        let ranges: Vec<KeyRange> = ranges.iter().filter(|r| !r.is_empty()).cloned().collect();
+        let mut blocks: Vec<usize> = ranges.iter().flat_map(|r| base.blocks_of(r)).collect();
+        blocks.sort_unstable();
+        blocks.dedup();
+        blocks.retain(|number| {
+            let row = &base.blocks[*number];
+            row.oldest <= through && row.newest >= from.0
+        });
+        let next = blocks.iter().enumerate();
+        let next = next.map(|(at, n)| Reverse((from.max((base.blocks[*n].oldest, 0)), at)));
+        HistoryMerge {
+            from,
+            through,
+            next: if from.0 > through { BinaryHeap::new() } else { next.collect() },
+            sources: blocks.iter().map(|block| BlockSource { block: *block, walk: None }).collect(),
+            ranges,
+        }
+    }
+
+    /// Chooses how to iterate over a block's versions in the ranges.
+    fn walk(&self, view: BlockView<'_>) -> Walk {
+        let mut wanted: Vec<Range<usize>> = Vec::with_capacity(self.ranges.len());
+        for range in &self.ranges {
+            let first = view.lower_bound(&range.start);
+            let end = range.end.as_deref().map_or(view.keys(), |end| view.lower_bound(end));
+            let versions = view.versions_of(first).start..view.versions_of(end).start;
+            if !versions.is_empty() {
+                wanted.push(versions);
+            }
+        }
+        wanted.sort_unstable_by_key(|versions| versions.start);
+        let count: usize = wanted.iter().map(Range::len).sum();
+        if count < view.versions() / PICKED_SHARE {
+            let mut picked: Vec<(Position, usize)> = wanted
+                .into_iter()
+                .flatten()
+                .filter_map(|v| Some((view.position(v)?, v)))
+                .filter(|(position, _)| self.from <= *position && position.0 <= self.through)
+                .collect();
+            picked.sort_unstable_by(|a, b| b.cmp(a));
+            Walk::Picked(picked.into_iter().map(|(_, v)| v).collect())
+        } else {
+            Walk::Order { place: view.older(self.from), wanted }
+        }
+    }
+
+    /// Restores the heap after its top source has moved.
+    fn settle(&mut self, view: BlockView<'_>) {
+        let Some(Reverse((_, at))) = self.next.pop() else { return };
+        let walk = self.sources[at].walk.as_mut();
+        if let Some(v) = walk.and_then(|walk| walk.settle(view))
+            && let Some(position) = view.position(v)
+            && position.0 <= self.through
+        {
+            self.next.push(Reverse((position, at)));
+        }
+    }
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(base: &'a Base, merge: HistoryMerge) -> History<'a> {
+        History { base, merge }
+    }
+
+    /// Returns the iterator's state, for [`Base::resume`].
+    #[must_use]
+    pub fn pause(self) -> HistoryMerge {
+        self.merge
+    }
+
+    /// Returns the next version without advancing. After an error the corrupt block is skipped.
+    pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, Corrupt>> {
+        self.find(|_, view, v| view.version(view.key_of(v), v))
+    }
+
+    /// Prefetches the next version and advances without reading it. Returns its size in bytes.
+    fn prefetch(&mut self) -> Option<usize> {
+        let base = self.base;
+        let found = self.find(|block, view, v| {
+            let entry = view.entry_part(v)?;
+            // The key is stored with its first version.
+            let first = view.entry_part(view.versions_of(view.key_of(v)).start)?;
+            if first != entry {
+                base.will_read_part(block, first.start..first.start + 1);
+            }
+            base.will_read_part(block, entry.clone());
+            Some(entry.len())
+        });
+        self.advance();
+        found?.ok()
+    }
+
+    /// Calls `read` with the next version's block and index, skipping versions for which it returns
+    /// `None`.
+    #[inline]
+    fn find<T>(
+        &mut self,
+        read: impl Fn(usize, BlockView<'a>, usize) -> Option<T>,
+    ) -> Option<Result<T, Corrupt>> {
+        loop {
+            let Reverse((_, at)) = *self.merge.next.peek()?;
+            let view = match self.base.view(self.merge.sources[at].block) {
+                Ok(view) => view,
+                Err(corrupt) => {
+                    self.merge.next.pop();
+                    return Some(Err(corrupt));
+                }
+            };
+            match &self.merge.sources[at].walk {
+                Some(walk) => {
+                    let block = self.merge.sources[at].block;
+                    match walk.current(view).and_then(|v| read(block, view, v)) {
+                        Some(found) => return Some(Ok(found)),
+                        None => self.advance(),
+                    }
+                }
+                None => {
+                    self.merge.sources[at].walk = Some(self.merge.walk(view));
+                    self.merge.settle(view);
+                }
+            }
+        }
+    }
+
+    /// Moves past the version that [`History::peek`] returned.
+    pub fn advance(&mut self) {
+        let Some(Reverse((_, at))) = self.merge.next.peek() else { return };
+        let source = &mut self.merge.sources[*at];
+        let (Some(walk), Ok(view)) = (&mut source.walk, self.base.view(source.block)) else {
+            return;
+        };
+        walk.advance();
+        self.merge.settle(view);
+    }
+}
+
+impl<'a> Iterator for History<'a> {
+    type Item = Result<VersionRef<'a>, Corrupt>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let peeked = self.peek()?;
+        if peeked.is_ok() {
+            self.advance();
+        }
+        Some(peeked)
+    }
+}
+
+/// Iterates in position order over all versions of a base that does not fit in memory.
+///
+/// Position order means random disk access. A second [`History`], which reads only the index
+/// columns, therefore runs ahead and prefetches the entries, so that the disk serves many reads
+/// concurrently instead of one page fault at a time.
+pub struct ReadAhead<'a> {
+    reader: History<'a>,
+    prefetcher: History<'a>,
+    /// The sizes of the versions that are prefetched but not yet read, and their sum.
+    prefetched: VecDeque<usize>,
+    prefetched_bytes: usize,
+}
+
+impl<'a> ReadAhead<'a> {
+    /// Starts at the oldest version.
+    #[must_use]
+    pub fn new(base: &'a Base) -> ReadAhead<'a> {
+        let all = || base.history(&[KeyRange::all()], Revision::ZERO, base.at());
+        let prefetched = VecDeque::new();
+        ReadAhead { reader: all(), prefetcher: all(), prefetched, prefetched_bytes: 0 }
+    }
+}
+
+impl<'a> Iterator for ReadAhead<'a> {
+    type Item = Result<VersionRef<'a>, Corrupt>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.prefetched_bytes < READ_AHEAD_BYTES
+            && let Some(bytes) = self.prefetcher.prefetch()
+        {
+            self.prefetched.push_back(bytes.max(PAGE_BYTES));
+            self.prefetched_bytes += bytes.max(PAGE_BYTES);
+        }
+        self.prefetched_bytes -= self.prefetched.pop_front().unwrap_or(0);
+        self.reader.next()
+    }
+}
+
+impl Walk {
+    /// The index of the next version.
+    fn current(&self, view: BlockView<'_>) -> Option<usize> {
+        match self {
+            Walk::Picked(picked) => picked.last().copied(),
+            Walk::Order { place, .. } => view.ordered(*place),
+        }
+    }
+
+    fn advance(&mut self) {
+        match self {
+            Walk::Picked(picked) => drop(picked.pop()),
+            Walk::Order { place, .. } => *place += 1,
+        }
+    }
+
+    /// Skips versions outside the ranges, and returns the index of the next one.
+    fn settle(&mut self, view: BlockView<'_>) -> Option<usize> {
+        loop {
+            let v = self.current(view)?;
+            let Walk::Order { place, wanted } = self else { return Some(v) };
+            let next_range = wanted.partition_point(|versions| versions.end <= v);
+            if wanted.get(next_range).is_some_and(|versions| versions.contains(&v)) {
+                return Some(v);
+            }
+            *place += 1;
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Block descriptors, which are the rows of the checkpoint manifest, and block corruption errors.
+
+use crate::types::Revision;
+use std::ops::Range;
+
+use super::super::version::VersionRef;
+
+/// A block descriptor: the block's location and a summary of its contents. Stored as a manifest
+/// row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockRef {
+    /// The file ID.
+    pub file: u64,
+    /// Byte offset in the file.
+    pub offset: u64,
+    /// Length in bytes.
+    pub len: u32,
+    /// CRC-32C of the block.
+    pub crc: u32,
+    /// The lowest key in the block. Blocks that share one key's versions have the same first key.
+    pub first_key: Vec<u8>,
+    /// Keys whose latest version is in this block. Zero if its only key continues in the next
+    /// block.
+    pub keys: u32,
+    /// Keys whose latest version is not a tombstone.
+    pub live: u32,
+    /// Versions, including tombstones.
+    pub versions: u32,
+    /// Keys whose latest version has a lease.
+    pub leased: u32,
+    /// Key and value bytes of all versions. A key is counted once for each version.
+    pub bytes: u64,
+    /// The lowest revision in the block.
+    pub oldest: Revision,
+    /// The highest revision in the block.
+    pub newest: Revision,
+    /// The lowest compaction revision that would remove a version from the block; [`Revision::MAX`]
+    /// if there is none.
+    pub garbage_from: Revision,
+}
+
+impl BlockRef {
+    /// The block's byte range in its file.
+    #[must_use]
+    pub fn part(&self) -> Range<usize> {
+        let start = self.offset as usize;
+        start..start + self.len as usize
+    }
+}
+
+/// A block is corrupt or missing.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("block {block} at byte {offset} of file {file}: {why}")]
+pub struct Corrupt {
+    /// The file ID.
+    pub file: u64,
+    /// The block's index in key order.
+    pub block: usize,
+    /// Byte offset of the block in the file.
+    pub offset: u64,
+    pub why: Why,
+}
+
+/// The kind of corruption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Why {
+    #[error("the file is missing")]
+    Missing,
+    /// The file is shorter than the descriptor requires.
+    #[error("it extends past the end of the file")]
+    Truncated,
+    /// The descriptors are not in key order.
+    #[error("its first key is out of order")]
+    OutOfOrder,
+    #[error("wrong checksum")]
+    Checksum,
+    /// The checksum matches, but the bytes are not a valid archive.
+    #[error("not a valid block archive")]
+    Archive,
+    /// The checksum matches, but keys, versions or offsets are invalid.
+    #[error("keys or versions out of order or out of bounds")]
+    Content,
+    /// The block is valid, but does not match its descriptor.
+    #[error("its contents do not match the manifest")]
+    Row,
+    /// An I/O error.
+    #[error("the disk cannot read it")]
+    Unreadable,
+}
+
+impl Why {
+    const ALL: [Why; 8] = [
+        Why::Missing,
+        Why::Truncated,
+        Why::OutOfOrder,
+        Why::Checksum,
+        Why::Archive,
+        Why::Content,
+        Why::Row,
+        Why::Unreadable,
+    ];
+
+    /// Encodes this as a block state.
+    pub(super) fn state(self) -> u8 {
+        super::BAD + self as u8
+    }
+
+    pub(super) fn from_state(state: u8) -> Option<Why> {
+        Why::ALL.get(usize::from(state.checked_sub(super::BAD)?)).copied()
+    }
+}
+
+/// Statistics over a run of keys, used to fill in or verify a block descriptor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::mvcc) struct Tally {
+    pub(in crate::mvcc) keys: u32,
+    pub(in crate::mvcc) live: u32,
+    pub(in crate::mvcc) versions: u32,
+    pub(in crate::mvcc) leased: u32,
+    pub(in crate::mvcc) bytes: u64,
+    pub(in crate::mvcc) oldest: Revision,
+    pub(in crate::mvcc) newest: Revision,
+    pub(in crate::mvcc) garbage_from: Revision,
+}
+
+impl Default for Tally {
+    fn default() -> Tally {
+        let (oldest, newest, garbage_from) = (Revision::MAX, Revision::ZERO, Revision::MAX);
+        Tally { keys: 0, live: 0, versions: 0, leased: 0, bytes: 0, oldest, newest, garbage_from }
+    }
+}
+
+impl Tally {
+    /// The statistics of a single key. `versions` must be ascending.
+    pub(in crate::mvcc) fn of<'a>(
+        key: &[u8],
+        versions: impl Iterator<Item = VersionRef<'a>>,
+    ) -> Tally {
+        let mut tally = Tally { keys: 1, ..Tally::default() };
+        for version in versions {
+            tally.garbage_from = match tally.versions {
+                // A compaction at any later revision removes a tombstone.
+                0 if version.is_tombstone() => version.modified.next(),
+                0 => Revision::MAX,
+                // A value becomes garbage at the revision that replaces it, or one later if both
+                // were written in the same revision.
+                1 if tally.garbage_from == Revision::MAX => {
+                    version.modified.max(tally.newest.next())
+                }
+                _ => tally.garbage_from,
+            };
+            tally.versions += 1;
+            tally.bytes += (key.len() + version.value.len()) as u64;
+            tally.oldest = tally.oldest.min(version.modified);
+            tally.newest = tally.newest.max(version.modified);
+            tally.live = u32::from(!version.is_tombstone());
+            tally.leased = u32::from(version.lease.is_some());
+        }
+        tally
+    }
+
+    /// Adjusts for a key that continues in the next block, and is counted there.
+    pub(in crate::mvcc) fn part(self) -> Tally {
+        Tally { keys: 0, live: 0, leased: 0, ..self }
+    }
+
+    pub(in crate::mvcc) fn merge(&mut self, other: &Tally) {
+        self.keys += other.keys;
+        self.live += other.live;
+        self.versions += other.versions;
+        self.leased += other.leased;
+        self.bytes += other.bytes;
+        self.oldest = self.oldest.min(other.oldest);
+        self.newest = self.newest.max(other.newest);
+        self.garbage_from = self.garbage_from.min(other.garbage_from);
+    }
+
+    /// Whether this matches the descriptor `row`. If a key spans `several` blocks, `garbage_from`
+    /// depends on all of them and is not compared.
+    pub(super) fn agrees(&self, row: &BlockRef, several: bool) -> bool {
+        let garbage_from = if several { row.garbage_from } else { self.garbage_from };
+        let expected = Tally {
+            keys: row.keys,
+            live: row.live,
+            versions: row.versions,
+            leased: row.leased,
+            bytes: row.bytes,
+            oldest: row.oldest,
+            newest: row.newest,
+            garbage_from: row.garbage_from,
+        };
+        expected == Tally { garbage_from, ..*self }
+    }
+}

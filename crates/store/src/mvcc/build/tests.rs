@@ -1,0 +1,197 @@
+//! Tests of block sizing, block reuse and garbage removal.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use cored_random::Random;
+
+use super::Memory;
+use super::*;
+use crate::mvcc::Store;
+use crate::mvcc::base::{Base, Why};
+use crate::mvcc::tests::Images;
+use crate::types::{KeyRange, LeaseId};
+
+fn version<'a>(key: &'a [u8], modified: i64, sub: u32, value: Option<&'a [u8]>) -> VersionRef<'a> {
+    let modified = Revision(modified);
+    let (create, version) = if value.is_some() { (modified, 1) } else { (Revision::ZERO, 0) };
+    let value = value.unwrap_or_default();
+    VersionRef { key, value, create, modified, sub, version, lease: LeaseId::NONE }
+}
+
+#[test]
+fn garbage_from_is_the_lowest_compaction_that_removes_a_version() {
+    let mut random = Random::new(5);
+    for _ in 0..5_000 {
+        let (mut at, mut sub, mut versions) = (1, 0, Vec::new());
+        for _ in 0..1 + random.index(4) {
+            let next = at + random.index(4) as i64;
+            sub = if next == at { sub + 1 } else { 0 };
+            at = next;
+            versions.push(version(b"k", at, sub, random.percent(60).then_some(&b"v"[..])));
+        }
+        let removes = |c: &i64| kept(&versions, Revision(*c)).len() < versions.len();
+        let lowest = (0..at + 3).find(removes).map_or(Revision::MAX, Revision);
+        let tally = Tally::of(b"k", versions.iter().copied());
+        assert_eq!(tally.garbage_from, lowest, "{versions:?}");
+        // Every later compaction removes something too.
+        assert!((lowest.0.min(at + 3)..at + 3).all(|c| removes(&c)), "{versions:?}");
+    }
+}
+
+/// A store with the keys `numbers` and `len`-byte values, written starting at revision `at`.
+fn store(numbers: impl IntoIterator<Item = usize>, len: usize, at: i64) -> Store {
+    let mut store = Store::new();
+    for (n, number) in numbers.into_iter().enumerate() {
+        let key = format!("key-{number:08}");
+        store.put((Revision(at + n as i64), 0), key.as_bytes(), &vec![1; len], LeaseId::NONE);
+    }
+    store
+}
+
+fn small(base: &Base) -> usize {
+    base.blocks().iter().filter(|row| (row.len as usize) < BLOCK_BYTES / 4).count()
+}
+
+#[test]
+fn block_sizes_stay_uniform_across_checkpoints() {
+    let mut images = Images::default();
+    let mut at = 2;
+    let mut write = |images: &mut Images, numbers: Vec<usize>, len: usize| {
+        let layer = store(numbers.iter().copied(), len, at);
+        at += numbers.len() as i64;
+        images.build(Revision(at), &[&layer.active], Revision(at))
+    };
+    let base = write(&mut images, (0..40_000).map(|n| n * 10).collect(), 256);
+    assert!(base.blocks().len() > 30);
+    assert!(base.blocks().iter().all(|row| row.len as usize <= BLOCK_BYTES + BLOCK_BYTES / 4));
+    assert_eq!(small(&base), 0);
+    // New keys between, after and before the others.
+    for round in 1..8 {
+        let base = write(&mut images, (0..1_000).map(|n| n * 13 + round).collect(), 100);
+        assert_eq!(small(&base), 0);
+        let base = write(&mut images, (0..50).map(|n| 400_000 + round * 100 + n).collect(), 256);
+        assert_eq!(small(&base), 0);
+    }
+    // A block that shrinks is merged with the next one, even though that is unchanged.
+    let mut layer = Store::new();
+    let rows = images.base().expect("built").blocks().to_vec();
+    let range = KeyRange { start: rows[5].first_key.clone(), end: Some(rows[6].first_key.clone()) };
+    let base = images.base().expect("built").clone();
+    let mut cursor = base.cursor(&range);
+    let mut left = 3;
+    while let Some(key) = cursor.peek().expect("intact") {
+        if left == 0 {
+            layer.delete((Revision(at), 0), key.key());
+            at += 1;
+        } else {
+            left -= 1;
+        }
+        cursor.advance();
+    }
+    let base = images.build(Revision(at), &[&layer.active], Revision(at));
+    assert_eq!(small(&base), 0);
+    assert_eq!(base.blocks().len(), rows.len() - 1);
+    let reused = base.blocks().iter().filter(|row| rows.contains(row)).count();
+    assert_eq!(reused, rows.len() - 2);
+}
+
+#[test]
+fn a_new_version_rewrites_only_the_last_block_of_its_key() {
+    let mut images = Images::of(BlockSizes { block: 2 << 10, part: 1 << 10 });
+    let mut write = |from: i64, to, compacted| {
+        let mut store = Store::new();
+        for at in from..to {
+            store.put((Revision(at), 0), b"key", &[1; 100], LeaseId::NONE);
+        }
+        images.build(Revision(to), &[&store.active], Revision(compacted)).blocks().to_vec()
+    };
+    let before = write(2, 100, 0);
+    assert!(before.len() > 10);
+    let after = write(100, 101, 0);
+    assert_eq!(before[..before.len() - 1], after[..before.len() - 1]);
+    let compacted = write(101, 102, 50);
+    assert!(compacted.iter().all(|row| row.file == 3), "every block was dropped or rewritten");
+}
+
+#[test]
+fn large_values_get_oversized_blocks() {
+    let mut store = Store::new();
+    for n in 0..40_i64 {
+        let len = if n % 2 == 0 { 1 << 20 } else { 50 };
+        let key = format!("key-{n:04}");
+        store.put((Revision(n + 2), 0), key.as_bytes(), &vec![1; len], LeaseId::NONE);
+    }
+    let base = Images::default().build(Revision(42), &[&store.active], Revision::ZERO);
+    // Each large key is in a block with the small one before it. The last small key has its own
+    // block.
+    assert_eq!((base.blocks().len(), base.versions()), (21, 40));
+    assert_eq!(base.touch(&KeyRange::all()), Ok(()));
+}
+
+#[test]
+fn an_image_has_little_space_overhead() {
+    let mut store = Store::new();
+    for n in 0..20_000_u64 {
+        let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
+        store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], LeaseId::NONE);
+    }
+    let mut memory = Memory::new(1);
+    let rows = image(&mut memory, None, &[&store.active], Revision::ZERO).expect("memory");
+    let logical: u64 = rows.iter().map(|row| row.bytes).sum();
+    assert_eq!(logical, 20_000 * (8 + 256));
+    let share = memory.bytes.len() as f64 / logical as f64;
+    assert!(share < 1.13, "{share} of the logical bytes");
+}
+
+/// A sink that fails after this many blocks.
+struct Full(usize);
+
+#[derive(Debug)]
+struct NoSpace;
+
+impl fmt::Display for NoSpace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("no space")
+    }
+}
+
+impl std::error::Error for NoSpace {}
+
+impl Sink for Full {
+    type Error = NoSpace;
+
+    fn block(&mut self, _bytes: &[u8]) -> Result<(u64, u64), NoSpace> {
+        self.0 = self.0.checked_sub(1).ok_or(NoSpace)?;
+        Ok((1, 0))
+    }
+}
+
+#[test]
+fn a_sink_error_fails_the_build() {
+    let store = store(0..5_000, 256, 2);
+    let blocks =
+        image(&mut Full(usize::MAX), None, &[&store.active], Revision::ZERO).expect("room").len();
+    for room in 0..blocks {
+        let result = image(&mut Full(room), None, &[&store.active], Revision::ZERO);
+        assert!(matches!(result, Err(Error::Sink(NoSpace))));
+    }
+}
+
+#[test]
+fn a_corrupt_block_fails_only_builds_that_rewrite_it() {
+    let below = store(0..5_000, 256, 2);
+    let mut memory = Memory::new(1);
+    let rows = image(&mut memory, None, &[&below.active], Revision::ZERO).expect("memory");
+    memory.bytes[rows[1].offset as usize + 9] ^= 4;
+    let files = BTreeMap::from([(1, std::sync::Arc::new(memory.bytes) as _)]);
+    let base = Base::open(Revision(5_001), rows.clone(), files).expect("in order");
+
+    let elsewhere = store([0], 256, 6_000);
+    let made = image(&mut Memory::new(2), Some(&base), &[&elsewhere.active], Revision::ZERO);
+    assert_eq!(made.expect("block 1 is not read")[1], rows[1]);
+    let inside = store([1_000], 256, 6_000);
+    let failed = image(&mut Memory::new(2), Some(&base), &[&inside.active], Revision::ZERO);
+    let Err(Error::Corrupt(corrupt)) = failed else { panic!("{failed:?}") };
+    assert_eq!((corrupt.block, corrupt.why), (1, Why::Checksum));
+}

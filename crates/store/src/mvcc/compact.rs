@@ -1,0 +1,119 @@
+//! Removes versions: incremental garbage collection after a compaction, and rollback at the end of
+//! an epoch. The caller sets the collection bound, since it knows which revisions are still being
+//! read.
+
+use super::Store;
+use super::slots::SlotId;
+use super::version::{Position, Version};
+use crate::types::Revision;
+
+/// The progress of garbage collection.
+///
+/// Every key with a version before `next` has been collected. Of its versions below `upto`, only
+/// the latest remains, and only if it is live and the key has no version at `upto`.
+#[derive(Default)]
+pub(super) struct Collected {
+    upto: Revision,
+    next: Position,
+}
+
+impl Collected {
+    pub(super) fn upto(&self) -> Revision {
+        self.upto
+    }
+}
+
+impl Store {
+    /// The revision of the last compaction, or zero if there was none. Reads below it are not
+    /// possible.
+    #[must_use]
+    pub fn compacted(&self) -> Revision {
+        self.compacted
+    }
+
+    /// The revision up to which garbage collection has run or is running. Versions below it may be
+    /// missing.
+    #[must_use]
+    pub fn collected(&self) -> Revision {
+        self.collected.upto
+    }
+
+    /// Compacts the history below `at`. [`Store::collect`] removes the versions later.
+    pub fn compact(&mut self, at: Revision) {
+        self.compacted = self.compacted.max(at);
+    }
+
+    /// Collects garbage for about `budget` steps of at most a microsecond each. Returns whether
+    /// more remains.
+    ///
+    /// Collects up to `upto`, capped at the last compaction. Of a key's versions below that
+    /// revision, only the latest is kept, unless it is a tombstone. All versions at exactly that
+    /// revision are kept, including tombstones, because a watch may start there. Only versions
+    /// written since the last collection are visited.
+    pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
+        let upto = upto.min(self.compacted);
+        if upto > self.collected.upto {
+            // All versions at the old bound were kept, and some of them are garbage now.
+            self.collected.next = self.collected.next.min((self.collected.upto, 0));
+            self.collected.upto = upto;
+            self.base.measure(upto);
+        }
+        let mut left = budget;
+        loop {
+            let next = self.active.revisions.from(self.collected.next).next();
+            let Some((position, slot)) = next.filter(|(p, _)| p.0 <= self.collected.upto) else {
+                return false;
+            };
+            if left == 0 {
+                return true;
+            }
+            let (removed, done) = self.prune(slot, left);
+            left = left.saturating_sub(removed + 1);
+            if done {
+                self.collected.next = (position.0, position.1 + 1);
+            }
+        }
+    }
+
+    /// Rolls back all versions above `through`.
+    ///
+    /// # Panics
+    /// If `through` is below the collection bound, where versions are missing.
+    pub fn drop_above(&mut self, through: Revision) {
+        assert!(through >= self.collected.upto, "{through:?} is already garbage collected");
+        assert!(through >= self.floor(), "{through:?} is below the frozen layer or the checkpoint");
+        while self.active.pop_above(through).is_some() {}
+        self.highest = self.highest.min(through);
+    }
+
+    /// Removes up to `most` garbage versions of one key. Returns how many, and whether that was all
+    /// of them.
+    pub(super) fn prune(&mut self, slot: SlotId, most: usize) -> (usize, bool) {
+        let upto = self.collected.upto;
+        let versions = &self.active.slots.get(slot).versions;
+        let older = versions.before((upto, 0));
+        // Keep all versions at `upto`, since a watch may start there. There can be several if a
+        // transaction deleted the key and put it again.
+        let superseded = versions.before((upto.next(), 0)) > older;
+        let newest = older.checked_sub(1).and_then(|at| versions.get(at)).map(Version::is_live);
+        if superseded || newest.is_some() {
+            self.active.set_hidden_garbage(slot);
+        }
+        let garbage = match newest {
+            None => return (0, true),
+            Some(_) if superseded => older,
+            Some(true) => older - 1,
+            // Keep the tombstone if it shadows a value in a lower layer.
+            Some(false) if self.active.is_below(self.active.slots.key(slot)) => older - 1,
+            Some(false) => older,
+        };
+        let removed = garbage.min(most);
+        for _ in 0..removed {
+            self.active.pop_oldest(slot);
+        }
+        if self.active.slots.get(slot).versions.is_empty() {
+            self.active.take_entry(slot);
+        }
+        (removed, removed == garbage)
+    }
+}

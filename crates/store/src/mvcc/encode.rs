@@ -1,0 +1,195 @@
+//! Encodes a version as an `mvccpb.KeyValue` straight from the store, so that the value is copied
+//! only once.
+
+use bytes::BufMut;
+use cored_proto::mvccpb::KeyValue;
+use prost::encoding::encoded_len_varint;
+
+use super::VersionRef;
+use crate::types::Revision;
+
+/// Field tags of `mvccpb.KeyValue`. As usual in protobuf, zero and empty fields are omitted.
+const KEY: u8 = 1 << 3 | 2;
+const CREATE: u8 = 2 << 3;
+const MODIFIED: u8 = 3 << 3;
+const VERSION: u8 = 4 << 3;
+const VALUE: u8 = 5 << 3 | 2;
+const LEASE: u8 = 6 << 3;
+
+impl VersionRef<'_> {
+    #[must_use]
+    pub fn to_kv(&self) -> KeyValue {
+        KeyValue {
+            key: self.key.to_vec().into(),
+            create_revision: self.create.0,
+            mod_revision: self.modified.0,
+            version: self.version,
+            value: self.value.to_vec().into(),
+            lease: self.lease.0,
+        }
+    }
+
+    /// The length of the encoded message.
+    #[inline]
+    #[must_use]
+    pub fn kv_len(&self) -> usize {
+        let number = |n: i64| if n == 0 { 0 } else { 1 + encoded_len_varint(n as u64) };
+        let field = |bytes: &[u8]| match bytes.len() {
+            0 => 0,
+            len => 1 + encoded_len_varint(len as u64) + len,
+        };
+        field(self.key)
+            + number(self.create.0)
+            + number(self.modified.0)
+            + number(self.version)
+            + field(self.value)
+            + number(self.lease.0)
+    }
+
+    /// Writes the encoded message.
+    #[inline]
+    pub fn put_kv(&self, out: &mut impl BufMut) {
+        self.put_after(Small::default(), out);
+    }
+
+    /// Writes the message, whose length is `len`, as field `tag` of an enclosing message.
+    #[inline]
+    pub fn put_field(&self, tag: u8, len: usize, out: &mut impl BufMut) {
+        let mut fields = Small::default();
+        fields.length(tag, len);
+        self.put_after(fields, out);
+    }
+
+    #[inline]
+    fn put_after(&self, mut fields: Small, out: &mut impl BufMut) {
+        fields.put_bytes(KEY, self.key, out);
+        fields.number(CREATE, self.create.0);
+        fields.number(MODIFIED, self.modified.0);
+        fields.number(VERSION, self.version);
+        fields.put_bytes(VALUE, self.value, out);
+        fields.number(LEASE, self.lease.0);
+        fields.put(out);
+    }
+
+    /// Writes the value that etcd's backend stores for this version. A tombstone's has only the
+    /// key.
+    pub fn put_value(&self, out: &mut impl BufMut) {
+        self.as_stored().put_kv(out);
+    }
+
+    /// The number of bytes that [`VersionRef::put_value`] writes.
+    #[must_use]
+    pub fn value_len(&self) -> usize {
+        self.as_stored().kv_len()
+    }
+
+    fn as_stored(&self) -> Self {
+        let modified = if self.is_tombstone() { Revision::ZERO } else { self.modified };
+        VersionRef { modified, ..*self }
+    }
+}
+
+/// Batches short fields into one write, because every write to a growable buffer checks its
+/// capacity.
+struct Small {
+    bytes: [u8; FIELD_BUFFER_BYTES],
+    len: usize,
+}
+
+/// At most three integer fields and one tag with length lie between two byte fields. Each takes at
+/// most 11 bytes.
+const FIELD_BUFFER_BYTES: usize = 4 * 11;
+
+impl Default for Small {
+    #[inline]
+    fn default() -> Small {
+        Small { bytes: [0; FIELD_BUFFER_BYTES], len: 0 }
+    }
+}
+
+impl Small {
+    #[inline]
+    fn push(&mut self, byte: u8) {
+        self.bytes[self.len] = byte;
+        self.len += 1;
+    }
+
+    #[inline]
+    fn varint(&mut self, mut n: u64) {
+        while n >= 0x80 {
+            self.push(n as u8 | 0x80);
+            n >>= 7;
+        }
+        self.push(n as u8);
+    }
+
+    #[inline]
+    fn length(&mut self, tag: u8, len: usize) {
+        self.push(tag);
+        self.varint(len as u64);
+    }
+
+    #[inline]
+    fn number(&mut self, tag: u8, n: i64) {
+        if n != 0 {
+            self.push(tag);
+            self.varint(n as u64);
+        }
+    }
+
+    #[inline]
+    fn put_bytes(&mut self, tag: u8, bytes: &[u8], out: &mut impl BufMut) {
+        if !bytes.is_empty() {
+            self.length(tag, bytes.len());
+            self.put(out);
+            out.put_slice(bytes);
+        }
+    }
+
+    #[inline]
+    fn put(&mut self, out: &mut impl BufMut) {
+        out.put_slice(&self.bytes[..self.len]);
+        self.len = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use prost::Message as _;
+
+    use super::*;
+    use crate::types::LeaseId;
+
+    /// Covers maximum-length varints and empty fields.
+    #[test]
+    fn the_encoding_matches_prost() {
+        for n in [0, 1, 127, 128, i64::MAX, -1] {
+            for (key, value) in [(&b"k"[..], &b""[..]), (b"", b"v"), (b"key", &[7; 300])] {
+                let (create, modified) = (Revision(n), Revision(n));
+                let lease = LeaseId(n);
+                let version =
+                    VersionRef { key, value, create, modified, sub: 0, version: n, lease };
+                let message = cored_proto::mvccpb::KeyValue {
+                    key: Bytes::from_static(key),
+                    value: Bytes::from_static(value),
+                    create_revision: n,
+                    mod_revision: n,
+                    version: n,
+                    lease: n,
+                };
+                let expected = message.encode_to_vec();
+                let mut out = Vec::new();
+                version.put_kv(&mut out);
+                assert_eq!(out, expected);
+                assert_eq!(version.kv_len(), expected.len());
+                let mut field = Vec::new();
+                version.put_field(0x12, expected.len(), &mut field);
+                let mut whole = vec![0x12];
+                prost::encoding::encode_varint(expected.len() as u64, &mut whole);
+                whole.extend(expected);
+                assert_eq!(field, whole);
+            }
+        }
+    }
+}

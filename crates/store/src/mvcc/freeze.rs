@@ -1,0 +1,132 @@
+//! A store's side of checkpointing: freezing the active layer, swapping in the new checkpoint, and
+//! verifying the blocks of the base.
+//!
+//! ```text
+//! freeze at R   active          →  frozen up to R, active above
+//! swap          frozen, base    →  base at R
+//! ```
+
+use std::sync::Arc;
+
+use super::Store;
+use super::base::{Base, Corrupt};
+use super::layer::Layer;
+use crate::types::{KeyRange, LeaseId, Revision};
+
+/// The data that a new checkpoint replaced. Dropping the last reference is slow: about 30 µs per
+/// MiB for a large checkpoint.
+#[derive(Debug)]
+pub struct Replaced {
+    pub layer: Arc<Layer>,
+    /// The previous checkpoint.
+    pub base: Option<Arc<Base>>,
+}
+
+/// The frozen layer, while a checkpoint is built from it.
+pub(super) struct Frozen {
+    pub(super) layer: Arc<Layer>,
+    /// Its versions are at or below this revision, those of the active layer above.
+    pub(super) at: Revision,
+}
+
+impl Store {
+    /// Moves all versions up to `at` into the immutable [frozen](Store::frozen) layer, and newer
+    /// ones into a new active layer. O(versions above `at`).
+    ///
+    /// # Panics
+    /// If there already is a frozen layer, or if `at` is below the collection bound or the last
+    /// checkpoint.
+    pub fn freeze(&mut self, at: Revision) {
+        assert!(self.frozen.is_none(), "one checkpoint at a time");
+        assert!(at >= self.collected(), "{at:?} is already garbage collected");
+        assert!(at >= self.floor(), "{at:?} is below the last checkpoint");
+        let mut above = Vec::new();
+        while let Some(popped) = self.active.pop_above(at) {
+            above.push(popped);
+        }
+        let layer = Arc::new(std::mem::replace(&mut self.active, Layer::new()));
+        self.frozen = Some(Frozen { layer, at });
+        for popped in above.into_iter().rev() {
+            let position = popped.version.position();
+            let found = self.active.locate(&popped.key);
+            self.active.push(position, &popped.key, found, popped.version, popped.lower);
+        }
+    }
+
+    /// The layer from which a checkpoint is being built, if there is one.
+    #[must_use]
+    pub fn frozen(&self) -> Option<&Arc<Layer>> {
+        self.frozen.as_ref().map(|frozen| &frozen.layer)
+    }
+
+    /// Replaces the frozen layer and the old base with the checkpoint built from them, and returns
+    /// both.
+    ///
+    /// # Panics
+    /// If no layer was frozen at the checkpoint's revision.
+    pub fn swap(&mut self, base: Arc<Base>) -> Replaced {
+        let Frozen { layer, at } = self.frozen.take().expect("a layer was frozen");
+        assert_eq!(at, base.at(), "the checkpoint has the revision of the frozen layer");
+        // The store may later take ownership of keys that exist only in the checkpoint.
+        self.highest = self.highest.max(at);
+        let before = self.base.set(base, self.collected.upto());
+        Replaced { layer, base: before }
+    }
+
+    /// Sets the initial checkpoint. The store must be empty.
+    pub fn set_base(&mut self, base: Arc<Base>) {
+        let empty = self.active.versions() == 0 && self.frozen.is_none();
+        assert!(empty, "the store has versions already");
+        self.highest = self.highest.max(base.at());
+        self.base.set(base, self.collected.upto());
+    }
+
+    #[must_use]
+    pub fn base(&self) -> Option<&Arc<Base>> {
+        self.base.get()
+    }
+
+    /// Sets the key ranges that the store owns, and may read from the base. Initially it owns all
+    /// keys.
+    ///
+    /// A key must be owned before its first version is added. The ranges must not overlap.
+    pub fn own(&mut self, ranges: Vec<KeyRange>) {
+        self.base.own(ranges, self.collected.upto());
+    }
+
+    /// Visits every key whose latest version in the base has a lease. Reads only blocks that
+    /// contain such keys.
+    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corrupt> {
+        self.base.leased(visit)
+    }
+
+    /// Verifies every base block that an operation on the latest versions in `range` could read, so
+    /// that the operation itself cannot fail.
+    pub fn touch(&self, range: &KeyRange) -> Result<(), Corrupt> {
+        match range.as_single() {
+            Some(key) if self.active.find(key).is_some() => Ok(()),
+            _ => self.base.touch(range),
+        }
+    }
+
+    /// The first corrupt block that any of the member's stores has read. Its keys are missing from
+    /// all later results.
+    #[must_use]
+    pub fn fault(&self) -> Option<Corrupt> {
+        self.base.get()?.fault()
+    }
+
+    /// Checks that the latest version of `key` is not in a corrupt block.
+    pub fn touch_key(&self, key: &[u8]) -> Result<(), Corrupt> {
+        match self.base.get() {
+            Some(base) if self.active.find(key).is_none() => base.touch_key(key),
+            _ => Ok(()),
+        }
+    }
+
+    /// The number of attempts to read a corrupt block, across all of the member's stores.
+    #[must_use]
+    pub fn bad_reads(&self) -> u64 {
+        self.base.get().map_or(0, |base| base.bad_reads())
+    }
+}

@@ -1,0 +1,151 @@
+//! The HashKV digest, which matches etcd's for the same history. It covers these bytes:
+//!
+//! ```text
+//! "key"                                  once
+//! main  u64 big-endian                   then for each digested version, in order
+//! '_'
+//! sub   u64 big-endian
+//! 't'                                    tombstones only
+//! mvccpb.KeyValue                        only the key for a tombstone
+//! ```
+//!
+//! Each store yields the records for its own keys, and the engine merges all shards by position.
+
+use super::base::HistoryMerge;
+use super::{Position, Store, VersionRef};
+use crate::types::{KeyRange, Revision};
+
+/// Length of a key in etcd's backend, excluding the tombstone marker.
+pub const REVISION_KEY_BYTES: usize = 17;
+/// The suffix that marks a tombstone's key.
+pub const TOMBSTONE: u8 = b't';
+
+/// CRC-32C over all shards' [`Store::hash_records`], in position order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Digest(u32);
+
+impl Default for Digest {
+    fn default() -> Digest {
+        Digest::new()
+    }
+}
+
+impl Digest {
+    #[must_use]
+    pub fn new() -> Digest {
+        Digest(crc32c::crc32c(b"key"))
+    }
+
+    pub fn add(&mut self, record: &[u8]) {
+        self.0 = crc32c::crc32c_append(self.0, record);
+    }
+
+    /// The hash that HashKV returns.
+    #[must_use]
+    pub fn value(self) -> u32 {
+        self.0
+    }
+}
+
+/// The parameters and progress of an incremental pass over one store.
+#[derive(Debug)]
+pub struct HashWalk {
+    /// The next position.
+    from: Position,
+    through: Revision,
+    kept_at: Revision,
+    compacted: Revision,
+    /// The iterator state in the base, once reading it has started.
+    base: Option<HistoryMerge>,
+}
+
+impl HashWalk {
+    /// A digest of revisions up to `through`, as HashKV computes it.
+    ///
+    /// A version at or below `compacted` is included only if it is its key's live version at
+    /// `kept_at`, the request's revision. This makes the digest independent of garbage collection
+    /// progress.
+    ///
+    /// There is one exception, as in etcd: if the member has no live key at that revision, all
+    /// versions that survive compaction are included. The caller must then pass `compacted` as
+    /// `kept_at`.
+    #[must_use]
+    pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
+        HashWalk { from: (Revision::FIRST, 0), through, kept_at, compacted, base: None }
+    }
+
+    /// All records before this position have been returned.
+    #[must_use]
+    pub fn next(&self) -> Position {
+        self.from
+    }
+
+    /// Must be called when the store's base or owned ranges change.
+    pub fn base_changed(&mut self) {
+        self.base = None;
+    }
+}
+
+impl Store {
+    /// Reads up to `versions_max` more versions, and passes their records to `each` in order.
+    pub fn hash_records(
+        &self,
+        walk: &mut HashWalk,
+        versions_max: usize,
+        each: &mut dyn FnMut(Position, &[u8]),
+    ) {
+        let HashWalk { from, through, kept_at, compacted, .. } = *walk;
+        let (mut seen, mut next) = (0, None);
+        let mut record = Vec::new();
+        let mut take = |version: VersionRef<'_>| {
+            if seen == versions_max {
+                next = Some(version.position());
+                return false;
+            }
+            seen += 1;
+            let kept = || self.get_at(version.key, kept_at).map(|kept| kept.position());
+            if version.modified > compacted || kept() == Some(version.position()) {
+                record.clear();
+                push_record(&version, &mut record);
+                each(version.position(), &record);
+            }
+            true
+        };
+        let mut all = true;
+        if from.0 <= self.base.at()
+            && let Some(mut history) = self.base.walk(walk.base.take(), from, through)
+        {
+            while let Some(version) = history.peek() {
+                // Skip corrupt blocks. The caller detects them with `Store::bad_reads`.
+                let Ok(version) = version else { continue };
+                all = take(version);
+                if !all {
+                    break;
+                }
+                history.advance();
+            }
+            walk.base = Some(history.pause());
+        }
+        if all {
+            self.history_in_memory(&KeyRange::all(), from, through, usize::MAX, &mut take);
+        }
+        walk.from = next.unwrap_or((through.next(), 0));
+    }
+}
+
+/// Appends a version's record: its key and value as stored in etcd's backend.
+pub fn push_record(version: &VersionRef<'_>, out: &mut Vec<u8>) {
+    let (key, len) = revision_key(version.position(), version.is_tombstone());
+    out.extend_from_slice(&key[..len]);
+    version.put_value(out);
+}
+
+/// A version's key in etcd's backend, and its length, which is one greater for a tombstone.
+#[must_use]
+pub fn revision_key(at: Position, tombstone: bool) -> ([u8; REVISION_KEY_BYTES + 1], usize) {
+    let mut key = [TOMBSTONE; REVISION_KEY_BYTES + 1];
+    key[..8].copy_from_slice(&at.0.0.to_be_bytes());
+    key[8] = b'_';
+    key[9..17].copy_from_slice(&u64::from(at.1).to_be_bytes());
+    (key, REVISION_KEY_BYTES + usize::from(tombstone))
+}

@@ -1,0 +1,162 @@
+//! Reads the versions in a key range in write order, including tombstones.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use super::layer::Layer;
+use super::slots::{KeyEntry, SlotId};
+use super::version::Position;
+use super::{Store, Version, VersionRef};
+use crate::types::{KeyRange, Revision};
+
+/// Above this many keys the revision index is always used, because a merge must first read every
+/// key.
+const MERGE_KEYS_MAX: usize = 1024;
+/// The cost of finding a key's first version, in units of one revision index step.
+const KEY_COST: usize = 4;
+
+impl Store {
+    /// Visits the versions in `range` with revisions in `from..=through`, in position order and
+    /// including tombstones, until `each` returns false.
+    ///
+    /// Either scans the revision index or merges the keys' version lists, whichever is cheaper.
+    /// O(log n + versions visited) for a single key. Versions below [`Store::compacted`] may be
+    /// missing.
+    pub fn history(
+        &self,
+        range: &KeyRange,
+        from: Revision,
+        through: Revision,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) {
+        self.history_some(range, (from, 0), through, usize::MAX, each);
+    }
+
+    /// Like [`Store::history`], but can start in the middle of a revision, and skips at most
+    /// `skipped_max` versions of other keys per layer. Returns the position to resume from, or
+    /// `None` when done.
+    pub fn history_some(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        skipped_max: usize,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> Option<Position> {
+        let mut rejected = None;
+        let mut accepts = |version: VersionRef<'_>| {
+            rejected = (!each(version)).then(|| version.position());
+            rejected.is_none()
+        };
+        if from.0 > through
+            || from.0 <= self.base.at() && !self.base.history(range, from, through, &mut accepts)
+        {
+            return rejected;
+        }
+        self.history_in_memory(range, from, through, skipped_max, each)
+    }
+
+    /// Like [`Store::history_some`], but ignores the base.
+    pub(super) fn history_in_memory(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        skipped_max: usize,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> Option<Position> {
+        let frozen = self.frozen().filter(|_| from.0 <= self.floor());
+        let mut layers = frozen.map(|layer| &**layer).into_iter().chain([&self.active]);
+        layers.find_map(|layer| layer.history(range, from, through, skipped_max, each))
+    }
+}
+
+impl Layer {
+    /// Like [`Store::history_some`], for this layer only.
+    fn history(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        skipped_max: usize,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> Option<Position> {
+        if let Some(key) = range.as_single() {
+            let entry = self.entry(key)?;
+            let mut versions = versions(entry, from, through);
+            return versions.find(|it| !each(it.view(entry.key()))).map(Version::position);
+        }
+        let (first, last) = self.ranks(range)?;
+        let keys = (last.keys - first.keys) as usize;
+        let merge_cost = keys * KEY_COST;
+        if keys == 0 {
+            return None;
+        }
+        if keys <= MERGE_KEYS_MAX && self.revisions.about(from, through, merge_cost) >= merge_cost {
+            self.merge_history(range, from, through, each)
+        } else {
+            self.walk_history(range, from, through, skipped_max, each)
+        }
+    }
+
+    fn walk_history(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        skipped_max: usize,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> Option<Position> {
+        let (all, mut skipped) = (*range == KeyRange::all(), 0);
+        for (position, slot) in self.revisions.from(from).take_while(|(at, _)| at.0 <= through) {
+            if skipped == skipped_max {
+                return Some(position);
+            }
+            let entry = self.slots.get(slot);
+            if !all && !range.contains(entry.key()) {
+                skipped += 1;
+                continue;
+            }
+            let version = entry.version_at(position).expect("the revision index is exact");
+            if !each(version.view(entry.key())) {
+                return Some(position);
+            }
+        }
+        None
+    }
+
+    fn merge_history(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> Option<Position> {
+        let mut next: BinaryHeap<Reverse<(Position, SlotId, usize)>> = BinaryHeap::new();
+        let within = |entry: &KeyEntry, at: usize| {
+            entry.versions.get(at).map(Version::position).filter(|p| p.0 <= through)
+        };
+        self.visit(range, false, &mut |slot, entry| {
+            let at = entry.versions.before(from);
+            next.extend(within(entry, at).map(|position| Reverse((position, slot, at))));
+            true
+        });
+        while let Some(Reverse((position, slot, at))) = next.pop() {
+            let entry = self.slots.get(slot);
+            let version = entry.versions.get(at).expect("the heap holds valid indexes");
+            if !each(version.view(entry.key())) {
+                return Some(position);
+            }
+            let at = at + 1;
+            next.extend(within(entry, at).map(|position| Reverse((position, slot, at))));
+        }
+        None
+    }
+}
+
+fn versions(entry: &KeyEntry, from: Position, through: Revision) -> impl Iterator<Item = &Version> {
+    let first = entry.versions.before(from);
+    (first..)
+        .map_while(|at| entry.versions.get(at))
+        .take_while(move |version| version.modified() <= through)
+}

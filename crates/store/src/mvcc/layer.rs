@@ -1,0 +1,431 @@
+//! An in-memory layer of a store, which holds the versions written in a range of revisions.
+//!
+//! ```text
+//! Index       keys in order          slot, live?, below?  ┐
+//! Revisions   versions in order      slot                 ├─ four-byte slot IDs
+//! Slots       key, its versions      value, create …      ┘
+//! ```
+//!
+//! For each key, the layer also records whether the key was live in the layers below when it was
+//! first written here.
+
+use std::fmt;
+
+use super::hidden::HiddenBytes;
+use super::index::{self, Bits, Finger, Index, InsertPath, Visit};
+use super::revisions::Revisions;
+use super::slots::{KeyEntry, SlotId, Slots};
+use super::version::{Position, Version, VersionRef, VersionStats};
+use crate::types::{KeyRange, Revision};
+
+/// Keys and their versions. A layer's revisions are higher than those of all layers below it.
+///
+/// Only a store's top layer takes writes. A frozen layer is immutable and may be read by other
+/// threads.
+pub struct Layer {
+    pub(super) slots: Slots,
+    index: Index,
+    pub(super) revisions: Revisions,
+    /// Total size of the entries' heap allocations.
+    heap_bytes: usize,
+    /// Key and value bytes of all versions.
+    logical_bytes: usize,
+    /// Sizes of the lower-layer values that this layer's keys shadow.
+    hidden: HiddenBytes,
+}
+
+/// A key's latest version in the layers below, as of its first write in this layer.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct LowerVersion {
+    pub(super) live: bool,
+    /// Key and value bytes.
+    pub(super) bytes: usize,
+}
+
+impl LowerVersion {
+    /// No version, or a tombstone. This layer's readers cannot tell them apart.
+    pub(super) const NOTHING: LowerVersion = LowerVersion { live: false, bytes: 0 };
+
+    pub(super) fn of(newest: Option<VersionRef<'_>>) -> LowerVersion {
+        newest.filter(|v| !v.is_tombstone()).map_or(LowerVersion::NOTHING, |version| LowerVersion {
+            live: true,
+            bytes: version.key.len() + version.value.len(),
+        })
+    }
+}
+
+const _: () = {
+    const fn is_shared<T: Send + Sync>() {}
+    is_shared::<Layer>();
+};
+
+impl fmt::Debug for Layer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Layer")
+            .field("keys", &self.keys())
+            .field("versions", &self.versions())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Layer {
+    pub(super) fn new() -> Layer {
+        Layer {
+            slots: Slots::new(),
+            index: Index::new(),
+            revisions: Revisions::new(),
+            heap_bytes: 0,
+            logical_bytes: 0,
+            hidden: HiddenBytes::new(),
+        }
+    }
+
+    /// The number of keys, including those with only a tombstone.
+    #[must_use]
+    pub fn keys(&self) -> usize {
+        self.index.sum().keys as usize
+    }
+
+    /// The number of versions, including tombstones and garbage.
+    #[must_use]
+    pub fn versions(&self) -> usize {
+        self.revisions.len()
+    }
+
+    /// The layer's memory usage, including glibc's allocation rounding. A version removed from a
+    /// pack is no longer counted, although the pack is freed only with its last version.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.heap_bytes
+            + self.slots.bytes()
+            + self.index.bytes()
+            + self.revisions.bytes()
+            + self.hidden.bytes()
+    }
+
+    /// Key and value bytes of all versions.
+    #[must_use]
+    pub fn logical_bytes(&self) -> usize {
+        self.logical_bytes
+    }
+
+    /// Key and value bytes in the layers below that this layer's versions have made garbage.
+    pub(super) fn hidden_garbage_bytes(&self) -> usize {
+        self.hidden.garbage_bytes()
+    }
+
+    #[inline]
+    pub(super) fn find(&self, key: &[u8]) -> Option<SlotId> {
+        self.index.find(key, &self.slots)
+    }
+
+    /// Returns the key's slot, or `Err` with where to insert it. Valid until a key is inserted or
+    /// removed.
+    #[inline]
+    pub(super) fn locate(&self, key: &[u8]) -> Result<SlotId, InsertPath> {
+        self.index.locate(key, &self.slots)
+    }
+
+    /// Like [`Layer::locate`], for ascending keys. See [`Index::locate_after`].
+    #[inline]
+    pub(super) fn locate_after(
+        &self,
+        finger: &mut Finger,
+        key: &[u8],
+    ) -> Result<SlotId, InsertPath> {
+        self.index.locate_after(finger, key, &self.slots)
+    }
+
+    #[inline]
+    pub(super) fn entry(&self, key: &[u8]) -> Option<&KeyEntry> {
+        self.find(key).map(|slot| self.slots.get(slot))
+    }
+
+    /// Whether `key`, which must be in this layer, was live in the layers below.
+    pub(super) fn is_below(&self, key: &[u8]) -> bool {
+        self.index.is_below(key, &self.slots)
+    }
+
+    pub(super) fn lower_version(&self, slot: SlotId) -> LowerVersion {
+        let live = self.is_below(self.slots.key(slot));
+        LowerVersion { live, bytes: self.hidden.get(slot) }
+    }
+
+    /// Adds a version of `key`. `found` is the result of [`Layer::locate`]. `lower` is used only if
+    /// the key is new to this layer.
+    pub(super) fn push(
+        &mut self,
+        at: Position,
+        key: &[u8],
+        found: Result<SlotId, InsertPath>,
+        version: Version,
+        lower: LowerVersion,
+    ) -> SlotId {
+        let stats = version.stats();
+        let slot = self.push_unordered(at, key, found, (version, stats), lower);
+        self.revisions.insert(at, slot);
+        slot
+    }
+
+    /// Like [`Layer::push`], but the caller must add the version to `revisions`.
+    pub(super) fn push_unordered(
+        &mut self,
+        at: Position,
+        key: &[u8],
+        found: Result<SlotId, InsertPath>,
+        (version, stats): (Version, VersionStats),
+        lower: LowerVersion,
+    ) -> SlotId {
+        let VersionStats { live, value_bytes, block_bytes } = stats;
+        self.heap_bytes += block_bytes as usize;
+        self.logical_bytes += key.len() + value_bytes as usize;
+        match found {
+            Ok(slot) => {
+                let entry = self.slots.get_mut(slot);
+                let newest = entry.versions.newest().map(Version::position);
+                assert!(
+                    newest < Some(at),
+                    "{at:?} after {newest:?}: a key's positions must be ascending"
+                );
+                let was_live = entry.is_live();
+                self.heap_bytes -= entry.frame_bytes();
+                entry.versions.push(version);
+                self.heap_bytes += entry.frame_bytes();
+                if was_live != live {
+                    self.index.set_live(key, live, &self.slots);
+                }
+                slot
+            }
+            Err(path) => {
+                let mut entry = KeyEntry::new(key);
+                entry.versions.push(version);
+                self.heap_bytes += entry.frame_bytes();
+                let slot = self.slots.insert(entry);
+                let bits = Bits { live, below: lower.live };
+                self.index.insert(&path, slot, bits, &self.slots);
+                if lower.live {
+                    self.hidden.insert(slot, lower.bytes);
+                }
+                slot
+            }
+        }
+    }
+
+    /// Removes the layer's latest version if it is above `through`. Also removes the key if that
+    /// was its only version.
+    pub(super) fn pop_above(&mut self, through: Revision) -> Option<PoppedVersion> {
+        let (position, slot) = self.revisions.last().filter(|(at, _)| at.0 > through)?;
+        self.revisions.remove(position);
+        let entry = self.slots.get_mut(slot);
+        let was_live = entry.is_live();
+        self.heap_bytes -= entry.frame_bytes();
+        let version = entry.versions.pop_newest().expect("the revision index is exact");
+        self.heap_bytes += entry.frame_bytes();
+        assert_eq!(version.position(), position, "must be its key's latest version");
+        self.uncount(slot, &version);
+        let entry = self.slots.get(slot);
+        if was_live != entry.is_live() {
+            self.index.set_live(self.slots.key(slot), !was_live, &self.slots);
+        }
+        let lower = match self.slots.get(slot).versions.newest() {
+            Some(newest) => LowerVersion::of(Some(newest.view(self.slots.key(slot)))),
+            None => self.lower_version(slot),
+        };
+        let key = self.slots.key(slot).into();
+        if self.slots.get(slot).versions.is_empty() {
+            self.take_entry(slot);
+        }
+        Some(PoppedVersion { key, version, lower })
+    }
+
+    /// Removes the oldest version of a key. The key stays, even if it has no version left.
+    pub(super) fn pop_oldest(&mut self, slot: SlotId) -> Version {
+        let entry = self.slots.get_mut(slot);
+        self.heap_bytes -= entry.frame_bytes();
+        let version = entry.versions.pop_oldest().expect("the key has a version");
+        self.heap_bytes += entry.frame_bytes();
+        self.revisions.remove(version.position());
+        self.uncount(slot, &version);
+        version
+    }
+
+    fn uncount(&mut self, slot: SlotId, version: &Version) {
+        let VersionStats { value_bytes, block_bytes, .. } = version.stats();
+        self.heap_bytes -= block_bytes as usize;
+        self.logical_bytes -= self.slots.key(slot).len() + value_bytes as usize;
+    }
+
+    /// Removes a key that has no version left.
+    pub(super) fn take_entry(&mut self, slot: SlotId) {
+        self.index.remove(self.slots.key(slot), &self.slots);
+        let entry = self.slots.take(slot);
+        self.heap_bytes -= entry.frame_bytes();
+        self.hidden.remove(slot);
+    }
+
+    /// Removes from the key index every range in `owners` whose store index satisfies the
+    /// predicate. The caller must then remove each key with [`Layer::give`], and its versions from
+    /// the revision index.
+    pub(super) fn dismiss(
+        &mut self,
+        goes: impl Fn(u16) -> bool,
+        owners: &[(KeyRange, u16)],
+    ) -> Vec<MovingKey> {
+        let mut moving = Vec::new();
+        for (range, to) in owners.iter().filter(|(_, to)| goes(*to)) {
+            let mut take = |slot, bits| moving.push(MovingKey { slot, to: *to, bits });
+            self.index.remove_range(&range.start, range.end.as_deref(), &self.slots, &mut take);
+        }
+        moving
+    }
+
+    /// Takes a key returned by [`Layer::dismiss`] out of its slot, with all its versions.
+    pub(super) fn give(
+        &mut self,
+        &MovingKey { slot, bits, .. }: &MovingKey,
+    ) -> (KeyEntry, LowerVersion) {
+        let lower = LowerVersion { live: bits.below, bytes: self.hidden.get(slot) };
+        let entry = self.slots.take(slot);
+        self.hidden.remove(slot);
+        let (heap_bytes, logical_bytes) = entry.total_bytes();
+        self.heap_bytes -= heap_bytes;
+        self.logical_bytes -= logical_bytes;
+        (entry, lower)
+    }
+
+    /// Adds a key from another layer, merging the versions if the key already exists. The caller
+    /// must add the versions to `revisions`.
+    pub(super) fn take_in(
+        &mut self,
+        finger: &mut Finger,
+        mut entry: KeyEntry,
+        lower: LowerVersion,
+    ) -> SlotId {
+        let (heap_bytes, logical_bytes) = entry.total_bytes();
+        self.heap_bytes += heap_bytes;
+        self.logical_bytes += logical_bytes;
+        let (slot, path, lower) = match self.locate_after(finger, entry.key()) {
+            Err(path) => (self.slots.insert(entry), path, lower),
+            Ok(slot) => {
+                let oldest = |entry: &KeyEntry| entry.versions.get(0).map(Version::position);
+                let own = self.slots.get(slot);
+                // Keep the lower version of whichever entry has the oldest version.
+                let lower = match oldest(&entry) < oldest(own) {
+                    true => lower,
+                    false => self.lower_version(slot),
+                };
+                self.index.remove(entry.key(), &self.slots);
+                self.hidden.remove(slot);
+                *finger = Finger::default();
+                let own = self.slots.get_mut(slot);
+                self.heap_bytes -= own.frame_bytes() + entry.frame_bytes();
+                own.versions.merge(&mut entry.versions);
+                self.heap_bytes += own.frame_bytes();
+                let path = self.locate(entry.key()).expect_err("just removed");
+                (slot, path, lower)
+            }
+        };
+        let bits = Bits { live: self.slots.get(slot).is_live(), below: lower.live };
+        self.index.insert(&path, slot, bits, &self.slots);
+        if lower.live {
+            self.hidden.insert(slot, lower.bytes);
+        }
+        slot
+    }
+
+    /// Marks the key's lower version as garbage, once every reader sees a version in this layer.
+    pub(super) fn set_hidden_garbage(&mut self, slot: SlotId) {
+        self.hidden.set_garbage(slot);
+    }
+
+    /// Visits the keys in `range` in order, until `each` returns false. `relevant_only` skips keys
+    /// that are live neither here nor in the layers below.
+    pub(super) fn visit<'a>(
+        &'a self,
+        range: &KeyRange,
+        relevant_only: bool,
+        each: &mut dyn FnMut(SlotId, &'a KeyEntry) -> bool,
+    ) {
+        if range.is_empty() {
+            return;
+        }
+        let visit = Visit { slots: &self.slots, end: range.end.as_deref(), relevant_only };
+        self.index.visit(&range.start, visit, &mut |slot| each(slot, self.slots.get(slot)));
+    }
+
+    /// The cursor form of [`Layer::visit`].
+    pub(super) fn cursor<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        relevant_only: bool,
+    ) -> LayerCursor<'a> {
+        // The index does not support inverted ranges, so use the empty key as the end: nothing
+        // sorts below it.
+        let end = if range.is_empty() { Some(&[][..]) } else { range.end.as_deref() };
+        let visit = Visit { slots: &self.slots, end, relevant_only };
+        LayerCursor { slots: &self.slots, places: self.index.cursor(&range.start, visit) }
+    }
+
+    pub(super) fn first_slot(&self, range: &KeyRange) -> Option<SlotId> {
+        let mut first = None;
+        self.visit(range, false, &mut |slot, _| {
+            first = Some(slot);
+            false
+        });
+        first
+    }
+
+    /// The key counts before the start and before the end of `range`, or `None` if it is empty.
+    pub(super) fn ranks(&self, range: &KeyRange) -> Option<(index::Sum, index::Sum)> {
+        if range.is_empty() {
+            return None;
+        }
+        let first = self.index.rank(&range.start, &self.slots);
+        let last = match &range.end {
+            Some(end) => self.index.rank(end, &self.slots),
+            None => self.index.sum(),
+        };
+        Some((first, last))
+    }
+}
+
+/// A key that moves to another store.
+pub(super) struct MovingKey {
+    pub(super) slot: SlotId,
+    /// The destination store's index.
+    pub(super) to: u16,
+    bits: Bits,
+}
+
+const _: () = assert!(size_of::<MovingKey>() == 8, "must stay small: there can be millions");
+
+/// A removed version, which was its key's latest.
+pub(super) struct PoppedVersion {
+    pub(super) key: Box<[u8]>,
+    pub(super) version: Version,
+    /// The preceding version, in this layer or below.
+    pub(super) lower: LowerVersion,
+}
+
+pub(super) struct LayerCursor<'a> {
+    slots: &'a Slots,
+    places: index::IndexCursor<'a>,
+}
+
+impl<'a> LayerCursor<'a> {
+    #[inline]
+    pub(super) fn peek(&self) -> Option<&'a KeyEntry> {
+        self.places.peek().map(|slot| self.slots.get(slot))
+    }
+
+    /// Whether the next key, which must exist, was live in the layers below.
+    #[inline]
+    pub(super) fn is_below(&self) -> bool {
+        self.places.is_below()
+    }
+
+    #[inline]
+    pub(super) fn advance(&mut self) {
+        self.places.advance();
+    }
+}

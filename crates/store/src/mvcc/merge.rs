@@ -1,0 +1,90 @@
+//! A merging iterator over all layers of a store.
+
+use std::cmp::Ordering;
+
+use super::layer::LayerCursor;
+use super::owned::OwnedKeys;
+use super::slots::KeyEntry;
+use super::{Store, VersionRef};
+use crate::types::{KeyRange, Revision};
+
+/// Yields each key in a range once, in order, across all layers.
+pub(super) struct LayerMerge<'a> {
+    active: LayerCursor<'a>,
+    frozen: Option<LayerCursor<'a>>,
+    base: OwnedKeys<'a>,
+}
+
+impl<'a> LayerMerge<'a> {
+    /// `relevant_only` skips deleted keys where possible. It is valid only when reading the latest
+    /// versions.
+    pub(super) fn new(
+        store: &'a Store,
+        range: &'a KeyRange,
+        relevant_only: bool,
+    ) -> LayerMerge<'a> {
+        LayerMerge {
+            active: store.active.cursor(range, relevant_only),
+            frozen: store.frozen().map(|layer| layer.cursor(range, relevant_only)),
+            base: store.base.keys(range),
+        }
+    }
+
+    /// Peeks at the next key, live or not.
+    pub(super) fn next_key(&mut self) -> Option<&'a [u8]> {
+        let active = self.active.peek().map(KeyEntry::key);
+        let frozen = self.frozen.as_ref().and_then(LayerCursor::peek).map(KeyEntry::key);
+        let base = self.base.peek().map(|key| key.key());
+        [active, frozen, base].into_iter().flatten().min()
+    }
+
+    /// Consumes the next key and returns its version visible at `at`. Returns `Some(None)` if the
+    /// key is not live there, and `None` at the end.
+    pub(super) fn next(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
+        let active = self.active.peek();
+        let frozen = self.frozen.as_ref().and_then(LayerCursor::peek);
+        let (first, active, frozen) = match (active, frozen) {
+            (None, None) => return self.next_of_base(at),
+            (Some(active), None) => (active, Some(active), None),
+            (None, Some(frozen)) => (frozen, None, Some(frozen)),
+            (Some(active), Some(frozen)) => match active.key().cmp(frozen.key()) {
+                Ordering::Less => (active, Some(active), None),
+                Ordering::Equal => (active, Some(active), Some(frozen)),
+                Ordering::Greater => (frozen, None, Some(frozen)),
+            },
+        };
+        // The lowest in-memory layer that has the key knows whether it is live in the base.
+        let is_ahead = match &self.frozen {
+            Some(cursor) if frozen.is_some() => cursor.is_below(),
+            _ => self.active.is_below(),
+        };
+        let order = self.base.compare(first.key(), is_ahead);
+        if order == Some(Ordering::Less) {
+            return self.next_of_base(at);
+        }
+        if active.is_some() {
+            self.active.advance();
+        }
+        if let Some(cursor) = self.frozen.as_mut().filter(|_| frozen.is_some()) {
+            cursor.advance();
+        }
+        let in_base = order == Some(Ordering::Equal);
+        let mut entries = [active, frozen].into_iter().flatten();
+        let Some(version) = entries.find_map(|entry| entry.versions.at(at)) else {
+            return if in_base { self.next_of_base(at) } else { Some(None) };
+        };
+        if in_base {
+            debug_assert_eq!(self.base.peek().map(|key| key.key()), Some(first.key()));
+            self.base.pass();
+        }
+        Some(version.is_live().then(|| version.view(first.key())))
+    }
+
+    /// Like [`LayerMerge::next`] for the base's next key, when no other layer has a version at or
+    /// before `at`.
+    fn next_of_base(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
+        let version = self.base.peek()?.at(at);
+        self.base.advance();
+        Some(version.filter(|version| !version.is_tombstone()))
+    }
+}

@@ -1,0 +1,412 @@
+//! A shard's multi-version key-value store: put, delete, range, history and compaction.
+//!
+//! A [`Store`] adds versions at revisions chosen by the caller, and can be read at any revision
+//! since the last compaction. The caller decides which revisions are visible to clients.
+//!
+//! ```text
+//! active   in memory, takes writes              revisions above R          ┐
+//! frozen   in memory, immutable                 up to R, above the base's  ├─ read top down
+//! base     a mapped checkpoint, immutable       up to its own              ┘
+//! ```
+//!
+//! The frozen layer exists only while a checkpoint at R is being built from it. A read at a
+//! revision uses the topmost layer that has a version of the key at or below that revision. All of
+//! a member's stores share one base, and each reads only the keys it owns.
+
+mod layer;
+
+pub mod base;
+pub mod build;
+mod compact;
+mod count;
+mod encode;
+mod freeze;
+mod hash;
+mod hidden;
+mod history;
+mod index;
+mod merge;
+mod owned;
+mod piece;
+mod redistribute;
+mod replay;
+mod revisions;
+mod slots;
+#[cfg(test)]
+mod tests;
+#[allow(unsafe_code)]
+mod thin;
+mod version;
+
+pub use freeze::Replaced;
+pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
+pub use layer::Layer;
+pub use piece::Piece;
+pub use replay::Batch;
+pub use version::{Position, VersionRef};
+
+use std::fmt;
+
+use crate::redo::SeenChange;
+use crate::types::{KeyRange, LeaseId, Revision};
+use compact::Collected;
+use freeze::Frozen;
+use index::InsertPath;
+use layer::LowerVersion;
+use merge::LayerMerge;
+use owned::OwnedBase;
+use slots::SlotId;
+use version::Version;
+
+/// Memory overhead per version, excluding key and value. Measured with 16-byte keys: from 77 bytes
+/// (many versions per key) to 118 bytes (two versions per key).
+pub const VERSION_BYTES: usize = 110;
+
+/// The versions of a shard's keys.
+///
+/// The store also holds versions that are not visible to clients yet, so readers specify a
+/// revision. Returned values borrow from the store.
+pub struct Store {
+    active: Layer,
+    frozen: Option<Frozen>,
+    base: OwnedBase,
+    highest: Revision,
+    compacted: Revision,
+    collected: Collected,
+    put_bytes: u64,
+    grown_bytes: u64,
+}
+
+impl Default for Store {
+    fn default() -> Store {
+        Store::new()
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store")
+            .field("keys", &self.keys())
+            .field("versions", &self.versions())
+            .field("highest", &self.highest)
+            .field("compacted", &self.compacted)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Store {
+    #[must_use]
+    pub fn new() -> Store {
+        Store {
+            active: Layer::new(),
+            frozen: None,
+            base: OwnedBase::default(),
+            highest: Revision::ZERO,
+            compacted: Revision::ZERO,
+            collected: Collected::default(),
+            put_bytes: 0,
+            grown_bytes: 0,
+        }
+    }
+
+    /// Puts a value at position `at`, and returns the key's create revision and version number.
+    ///
+    /// Every method that adds versions requires a key's positions to be ascending.
+    pub fn put(
+        &mut self,
+        at: Position,
+        key: &[u8],
+        value: &[u8],
+        lease: LeaseId,
+    ) -> (Revision, i64) {
+        let found = self.active.locate(key);
+        let (before, lower) = match found {
+            Ok(slot) => (self.active.slots.get(slot).live(), LowerVersion::NOTHING),
+            Err(_) => {
+                let lower = self.lower_version(key).filter(|v| !v.is_tombstone());
+                (lower, LowerVersion::of(lower))
+            }
+        };
+        let (create, number) = before.map_or((at.0, 1), |v| (v.create, v.version + 1));
+        self.put_bytes += (key.len() + value.len()) as u64;
+        self.push(at, key, found, Version::put(at, create, number, lease, value), lower);
+        (create, number)
+    }
+
+    /// Adds a tombstone for `key` at position `at`, even if the key does not exist.
+    pub fn delete(&mut self, at: Position, key: &[u8]) {
+        let found = self.active.locate(key);
+        let lower = if found.is_ok() { None } else { self.lower_version(key) };
+        let lower = LowerVersion::of(lower);
+        self.push(at, key, found, Version::tombstone(at), lower);
+    }
+
+    /// Applies a change from a redo record.
+    pub fn install(&mut self, at: Position, key: &[u8], change: SeenChange<'_>) {
+        match change {
+            SeenChange::Put { value, create, version, lease } => {
+                self.install_put(at, key, value, create, version, lease);
+            }
+            SeenChange::Delete => self.install_delete(at, key),
+        }
+    }
+
+    /// Applies a deletion from a redo record. The record implies that the key was live.
+    pub fn install_delete(&mut self, at: Position, key: &[u8]) {
+        let found = self.active.locate(key);
+        let lower =
+            if found.is_ok() { LowerVersion::NOTHING } else { self.deleted_lower_version(key) };
+        self.push(at, key, found, Version::tombstone(at), lower);
+    }
+
+    /// Applies a put from a redo record, which supplies the create revision and version number.
+    pub fn install_put(
+        &mut self,
+        at: Position,
+        key: &[u8],
+        value: &[u8],
+        create: Revision,
+        version: i64,
+        lease: LeaseId,
+    ) {
+        let found = self.active.locate(key);
+        // The version number tells whether the key was live, so replay need not read the base.
+        let lower = match found {
+            Err(_) if version > 1 => self.estimate_lower_version(key),
+            _ => LowerVersion::NOTHING,
+        };
+        self.put_bytes += (key.len() + value.len()) as u64;
+        let version = Version::put(at, create, version, lease, value);
+        self.push(at, key, found, version, lower);
+    }
+
+    /// The latest version of `key`, unless it is a tombstone.
+    #[must_use]
+    pub fn newest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
+        match self.active.entry(key) {
+            Some(entry) => entry.live(),
+            None => self.lower_version(key).filter(|v| !v.is_tombstone()),
+        }
+    }
+
+    /// The version of `key` visible at `at`, unless it is a tombstone.
+    #[must_use]
+    pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
+        if let Some(entry) = self.active.entry(key)
+            && let Some(version) = entry.versions.at(at)
+        {
+            return version.is_live().then(|| version.view(entry.key()));
+        }
+        self.lower_version_at(key, at).filter(|v| !v.is_tombstone())
+    }
+
+    /// The version of `key` at exactly `position`; it may be a tombstone.
+    #[must_use]
+    pub fn version_at(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
+        if position.0 <= self.base.at() {
+            return self.base.version_at(key, position);
+        }
+        let layer = if position.0 > self.floor() { &self.active } else { &**self.frozen()? };
+        let entry = layer.entry(key)?;
+        entry.version_at(position).map(|version| version.view(entry.key()))
+    }
+
+    /// The `prev_kv` for the event at `position`: the version of `key` at the preceding revision.
+    /// Returns `None` if the key did not exist then, or if that revision is compacted.
+    #[must_use]
+    pub fn before(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
+        let at = position.0.prev();
+        if at < self.compacted { None } else { self.get_at(key, at) }
+    }
+
+    /// Whether any key is live at `at`.
+    #[must_use]
+    pub fn has_value_at(&self, at: Revision) -> bool {
+        let mut found = false;
+        self.scan(&KeyRange::all(), Some(at), &mut |_| {
+            found = true;
+            false
+        });
+        found
+    }
+
+    /// Visits the keys in `range` that are live at `at` (`None` means latest), in key order, until
+    /// `each` returns false.
+    ///
+    /// O(log n + keys visited). If `at` is below the highest revision, the scan also steps over
+    /// deleted keys that have not been garbage collected.
+    pub fn scan<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Option<Revision>,
+        each: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    ) {
+        self.scan_some(range, at.unwrap_or(Revision::MAX), usize::MAX, each);
+    }
+
+    /// Like [`Store::scan`], but examines at most `keys_max` keys, live or not. Returns the key to
+    /// resume from, or `None` at the end of the range.
+    pub fn scan_some<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Revision,
+        keys_max: usize,
+        each: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    ) -> Option<Vec<u8>> {
+        if let Some(key) = range.as_single() {
+            if let Some(version) = self.get_at(key, at) {
+                each(version);
+            }
+            return None;
+        }
+        let behind = |key: &[u8]| Some([key, &[0]].concat());
+        let relevant_only = at >= self.highest;
+        let (mut seen, mut next) = (0, None);
+        if self.is_single() {
+            self.active.visit(range, relevant_only, &mut |_, entry| {
+                if seen == keys_max {
+                    next = Some(entry.key().to_vec());
+                    return false;
+                }
+                seen += 1;
+                let keep_going = entry.live_at(at).is_none_or(&mut *each);
+                if !keep_going {
+                    next = behind(entry.key());
+                }
+                keep_going
+            });
+            return next;
+        }
+        let mut keys = LayerMerge::new(self, range, relevant_only);
+        loop {
+            if seen == keys_max {
+                return keys.next_key().map(<[u8]>::to_vec);
+            }
+            seen += 1;
+            match keys.next(at) {
+                None => return None,
+                Some(Some(version)) if !each(version) => return behind(version.key),
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// The highest revision applied or imported and not rolled back by [`Store::drop_above`]. Never
+    /// below the checkpoint's revision.
+    #[must_use]
+    pub fn highest(&self) -> Revision {
+        self.highest
+    }
+
+    /// The number of versions in memory, including tombstones and garbage.
+    #[must_use]
+    pub fn versions(&self) -> usize {
+        self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
+    }
+
+    /// The store's memory, including glibc's allocation rounding, plus its share of the base files.
+    /// O(1).
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.active.bytes()
+            + self.frozen().map_or(0, |layer| layer.bytes())
+            + self.base.file_bytes()
+    }
+
+    /// Total key and value bytes put since startup.
+    #[must_use]
+    pub fn put_bytes(&self) -> u64 {
+        self.put_bytes
+    }
+
+    /// Approximate total memory of all versions ever added. Never decreases.
+    #[must_use]
+    pub fn grown_bytes(&self) -> u64 {
+        self.grown_bytes
+    }
+
+    /// Key and value bytes of all versions, including garbage that only a checkpoint removes. O(1).
+    #[must_use]
+    pub fn logical_bytes(&self) -> usize {
+        self.active.logical_bytes()
+            + self.frozen().map_or(0, |layer| layer.logical_bytes())
+            + self.base.logical_bytes()
+    }
+
+    /// Key and value bytes of all versions, excluding garbage. O(1).
+    ///
+    /// Exact for versions in memory. Garbage in the base is estimated from averages until the next
+    /// checkpoint removes it.
+    #[must_use]
+    pub fn bytes_in_use(&self) -> usize {
+        let layers = self.frozen().map(|layer| &**layer).into_iter().chain([&self.active]);
+        let (used, hidden) = layers.fold((self.base.bytes_in_use(), 0), |(used, hidden), l| {
+            (used + l.logical_bytes(), hidden + l.hidden_garbage_bytes())
+        });
+        used.saturating_sub(hidden)
+    }
+
+    /// The active layer's first key in `range`. Call [`Store::export`] until this returns `None`.
+    #[must_use]
+    pub fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
+        self.active.first_slot(range).map(|slot| self.active.slots.key(slot))
+    }
+
+    fn push(
+        &mut self,
+        at: Position,
+        key: &[u8],
+        found: Result<SlotId, InsertPath>,
+        version: Version,
+        lower: LowerVersion,
+    ) {
+        assert!(at.0 > self.floor(), "{at:?} is not above the frozen layer");
+        self.grown_bytes +=
+            (VERSION_BYTES + key.len()) as u64 + u64::from(version.stats().value_bytes);
+        self.active.push(at, key, found, version, lower);
+        self.highest = self.highest.max(at.0);
+    }
+
+    /// Whether the active layer is the only one.
+    fn is_single(&self) -> bool {
+        self.frozen.is_none() && !self.base.is_some()
+    }
+
+    /// The active layer holds the versions above this revision, the lower layers all others.
+    fn floor(&self) -> Revision {
+        self.frozen.as_ref().map_or(self.base.at(), |frozen| frozen.at)
+    }
+
+    /// The latest version of `key` below the active layer; it may be a tombstone.
+    fn lower_version(&self, key: &[u8]) -> Option<VersionRef<'_>> {
+        if self.is_single() { None } else { self.lower_version_at(key, Revision::MAX) }
+    }
+
+    /// The latest version of `key` at or before `at` below the active layer; it may be a tombstone.
+    fn lower_version_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
+        if let Some(frozen) = self.frozen()
+            && let Some(entry) = frozen.entry(key)
+            && let Some(version) = entry.versions.at(at)
+        {
+            return Some(version.view(entry.key()));
+        }
+        self.base.get_at(key, at)
+    }
+
+    /// The version below the active layer that a replayed tombstone deletes. If its block is
+    /// corrupt, the size is estimated so that the key count stays correct.
+    fn deleted_lower_version(&self, key: &[u8]) -> LowerVersion {
+        let before = self.bad_reads();
+        let lower = LowerVersion::of(self.lower_version(key));
+        if self.bad_reads() == before { lower } else { self.estimate_lower_version(key) }
+    }
+
+    /// Like `lower_version`, for a key known to be live there. Estimates the size instead of
+    /// reading the base.
+    fn estimate_lower_version(&self, key: &[u8]) -> LowerVersion {
+        match self.frozen().and_then(|frozen| frozen.entry(key)) {
+            Some(entry) => LowerVersion::of(entry.live()),
+            None => self.base.average(),
+        }
+    }
+}

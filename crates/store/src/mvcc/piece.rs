@@ -1,0 +1,91 @@
+//! Moves keys and their history between shards in bounded chunks. The keys are not read while they
+//! move.
+
+use std::fmt;
+
+use super::Store;
+use super::layer::LowerVersion;
+use super::slots::KeyEntry;
+use crate::types::KeyRange;
+
+/// Keys in transit between two stores.
+///
+/// A key with many versions may span several chunks, oldest versions first, so chunks must be
+/// imported in export order.
+pub struct Piece {
+    parts: Vec<PiecePart>,
+    bytes: usize,
+}
+
+struct PiecePart {
+    entry: KeyEntry,
+    /// The key's version in the base. It does not move, since all shards share the base.
+    lower: LowerVersion,
+}
+
+impl fmt::Debug for Piece {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Piece")
+            .field("keys", &self.parts.len())
+            .field("bytes", &self.bytes)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Piece {
+    /// True if the range had no keys left.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Memory used by its versions.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+const _: () = {
+    const fn is_send<T: Send>() {}
+    is_send::<Piece>();
+};
+
+impl Store {
+    /// Removes the first keys in `range` with their versions, exceeding `max_bytes` by at most one
+    /// version. Call it until the range has no [first key](Store::first_key). O(log n) per version.
+    pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> Piece {
+        let mut piece = Piece { parts: Vec::new(), bytes: 0 };
+        while piece.bytes <= max_bytes
+            && let Some(slot) = self.active.first_slot(range)
+        {
+            let mut moved = KeyEntry::new(self.active.slots.key(slot));
+            let lower = self.active.lower_version(slot);
+            while piece.bytes <= max_bytes && !self.active.slots.get(slot).versions.is_empty() {
+                let version = self.active.pop_oldest(slot);
+                piece.bytes += version.stats().block_bytes as usize;
+                moved.versions.push(version);
+            }
+            if self.active.slots.get(slot).versions.is_empty() {
+                self.active.take_entry(slot);
+            }
+            piece.bytes += moved.frame_bytes();
+            piece.parts.push(PiecePart { entry: moved, lower });
+        }
+        piece
+    }
+
+    /// Adds the keys that another store exported. Garbage below this store's collection bound is
+    /// dropped immediately.
+    pub fn import(&mut self, piece: Piece) {
+        for PiecePart { mut entry, lower } in piece.parts {
+            let mut slot = self.active.locate(entry.key());
+            while let Some(version) = entry.versions.pop_oldest() {
+                let at = version.position();
+                slot = Ok(self.active.push(at, entry.key(), slot, version, lower));
+                self.highest = self.highest.max(at.0);
+            }
+            self.prune(slot.expect("a part has a version"), usize::MAX);
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! A layer's revision index, which maps each version's position to its key's slot.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use super::slots::SlotId;
+use super::version::Position;
+use crate::types::Revision;
+
+/// Maximum entries per chunk. Entries are 16 bytes, so a removal moves at most 2 KiB.
+const CHUNK_MAX: usize = 128;
+/// A chunk with fewer entries is merged with a neighbor, if the result has at most
+/// [`CHUNK_JOINED_MAX`].
+const CHUNK_MIN: usize = 32;
+/// Less than a full chunk, so that a merged chunk does not split on the next insert.
+const CHUNK_JOINED_MAX: usize = 96;
+
+/// A sorted list of positions, stored in chunks.
+///
+/// Nearly all inserts are at or near the end, so chunks are full and an entry takes 17 bytes, half
+/// as much as in a `BTreeMap`. Insert, remove and seek are O(log n).
+pub(super) struct Revisions {
+    /// Each chunk is keyed by a lower bound: at most its first position, and above every position
+    /// in the previous chunk.
+    chunks: BTreeMap<Position, Vec<RevisionEntry>>,
+    len: usize,
+}
+
+#[derive(Clone, Copy)]
+struct RevisionEntry {
+    revision: Revision,
+    sub: u32,
+    slot: SlotId,
+}
+
+const _: () = assert!(size_of::<RevisionEntry>() == 16);
+
+impl RevisionEntry {
+    fn position(&self) -> Position {
+        (self.revision, self.sub)
+    }
+}
+
+impl Revisions {
+    pub(super) fn new() -> Revisions {
+        Revisions { chunks: BTreeMap::new(), len: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Adds a version. Each position can be added only once.
+    pub(super) fn insert(&mut self, position: Position, slot: SlotId) {
+        self.len += 1;
+        let entry = RevisionEntry { revision: position.0, sub: position.1, slot };
+        // Fast path: the position is almost always the highest. This skips the map search, which
+        // dominates the cost.
+        if let Some(mut last) = self.chunks.last_entry()
+            && last.get().len() < CHUNK_MAX
+            && last.get().last().is_some_and(|newest| newest.position() < position)
+        {
+            last.get_mut().push(entry);
+            return;
+        }
+        let Some((_, chunk)) = self.chunks.range_mut(..=position).next_back() else {
+            return self.insert_first(entry);
+        };
+        let at = chunk.partition_point(|e| e.position() < position);
+        assert!(
+            chunk.get(at).is_none_or(|e| e.position() != position),
+            "position {position:?} was used twice"
+        );
+        if chunk.len() < CHUNK_MAX {
+            chunk.insert(at, entry);
+        } else if at == chunk.len() {
+            self.new_chunk(vec![entry]);
+        } else {
+            let mut upper = chunk.split_off(CHUNK_MAX / 2);
+            if at <= chunk.len() {
+                chunk.insert(at, entry);
+            } else {
+                upper.insert(at - chunk.len(), entry);
+            }
+            self.new_chunk(upper);
+        }
+    }
+
+    pub(super) fn remove(&mut self, position: Position) {
+        let (&bound, chunk) =
+            self.chunks.range_mut(..=position).next_back().expect("a known position");
+        let at = chunk.partition_point(|e| e.position() < position);
+        assert_eq!(chunk.get(at).map(RevisionEntry::position), Some(position), "a known position");
+        chunk.remove(at);
+        self.len -= 1;
+        let left = chunk.len();
+        if left < CHUNK_MIN {
+            self.join(bound, left);
+        }
+    }
+
+    /// Keeps the versions for which the predicate returns true, visiting them in ascending order.
+    pub(super) fn retain(&mut self, mut stays: impl FnMut(Position, SlotId) -> bool) {
+        self.chunks.retain(|_, chunk| {
+            chunk.retain(|entry| stays(entry.position(), entry.slot));
+            !chunk.is_empty()
+        });
+        self.len = self.chunks.values().map(Vec::len).sum();
+    }
+
+    /// Adds versions in any order. O(log n) each if they are few, otherwise O(n) in total.
+    pub(super) fn extend(&mut self, mut entries: Vec<(Position, SlotId)>) {
+        entries.sort_unstable_by_key(|(position, _)| *position);
+        let mut entries = entries.into_iter().peekable();
+        if entries.len() > self.len / 16 {
+            let all = std::mem::replace(self, Revisions::new());
+            for entry in all.chunks.into_values().flatten() {
+                while let Some((position, slot)) = entries.next_if(|(at, _)| *at < entry.position())
+                {
+                    self.insert(position, slot);
+                }
+                self.insert(entry.position(), entry.slot);
+            }
+        }
+        entries.for_each(|(position, slot)| self.insert(position, slot));
+    }
+
+    pub(super) fn last(&self) -> Option<(Position, SlotId)> {
+        let (_, chunk) = self.chunks.last_key_value()?;
+        chunk.last().map(|e| (e.position(), e.slot))
+    }
+
+    /// The index's memory usage, assuming full chunks.
+    pub(super) fn bytes(&self) -> usize {
+        // Besides the entries, a key and a `Vec` in the map, whose nodes are at least two thirds
+        // full.
+        let per_chunk = CHUNK_MAX * size_of::<RevisionEntry>() + 16 + 60;
+        self.chunks.len() * per_chunk
+    }
+
+    /// Estimates the number of versions in `from..=through`, stopping at `enough`. Counts whole
+    /// chunks, so it may overestimate.
+    pub(super) fn about(&self, from: Position, through: Revision, enough: usize) -> usize {
+        let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
+        let mut count = 0;
+        for (bound, chunk) in self.chunks.range(bound..) {
+            if bound.0 > through || count >= enough {
+                break;
+            }
+            count += chunk.len();
+        }
+        count
+    }
+
+    /// The versions at or after `from`, ascending.
+    pub(super) fn from(&self, from: Position) -> impl Iterator<Item = (Position, SlotId)> {
+        let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
+        let mut skip = true;
+        self.chunks.range(bound..).flat_map(move |(_, chunk)| {
+            let first = if skip { chunk.partition_point(|e| e.position() < from) } else { 0 };
+            // Only the first chunk can have positions below `from`.
+            skip = false;
+            chunk[first..].iter().map(|e| (e.position(), e.slot))
+        })
+    }
+
+    /// The versions with revisions in `(above, through]`, ascending.
+    pub(super) fn between(
+        &self,
+        above: Revision,
+        through: Revision,
+    ) -> impl Iterator<Item = (Position, SlotId)> {
+        self.from((Revision(above.0.saturating_add(1)), 0))
+            .take_while(move |(position, _)| position.0 > above && position.0 <= through)
+    }
+
+    fn insert_first(&mut self, entry: RevisionEntry) {
+        // The position precedes all chunks. If the first chunk has room, insert it there and rekey
+        // the chunk.
+        match self.chunks.first_key_value() {
+            Some((_, chunk)) if chunk.len() < CHUNK_MAX => {
+                let (_, mut chunk) = self.chunks.pop_first().expect("the chunk exists");
+                chunk.insert(0, entry);
+                self.chunks.insert(entry.position(), chunk);
+            }
+            _ => self.new_chunk(vec![entry]),
+        }
+    }
+
+    fn new_chunk(&mut self, entries: Vec<RevisionEntry>) {
+        let bound = entries.first().expect("a chunk has entries").position();
+        self.chunks.insert(bound, entries);
+    }
+
+    /// Merges a small chunk with a neighbor if there is room, or removes it if it is empty.
+    fn join(&mut self, bound: Position, len: usize) {
+        if len == 0 {
+            self.chunks.remove(&bound);
+            return;
+        }
+        let room = CHUNK_JOINED_MAX - len;
+        let above = self.chunks.range((Bound::Excluded(bound), Bound::Unbounded)).next();
+        if let Some((&above, chunk)) = above
+            && chunk.len() <= room
+        {
+            let upper = self.chunks.remove(&above).expect("the chunk exists");
+            self.chunks.get_mut(&bound).expect("the small chunk").extend(upper);
+            return;
+        }
+        let below = self.chunks.range(..bound).next_back();
+        if let Some((&below, chunk)) = below
+            && chunk.len() <= room
+        {
+            let upper = self.chunks.remove(&bound).expect("the small chunk");
+            self.chunks.get_mut(&below).expect("the chunk exists").extend(upper);
+        } else {
+            self.chunks.get_mut(&bound).expect("the small chunk").shrink_to(CHUNK_MIN);
+        }
+    }
+}

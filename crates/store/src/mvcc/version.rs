@@ -1,0 +1,288 @@
+//! A single version of a key: its packed in-memory form, and the [`VersionRef`] that readers get.
+
+use std::sync::Arc;
+
+use super::thin::{LENGTH_BYTES, Thin};
+use crate::types::{LeaseId, Revision};
+
+/// A version's place in the global write order: revision and sub-revision.
+pub type Position = (Revision, u32);
+
+/// Bits in the flags byte.
+const TOMBSTONE: u8 = 1;
+const FIRST: u8 = 2;
+const LEASED: u8 = 4;
+
+/// Offsets of the fields that every version has.
+const SUB_AT: usize = 8;
+const FLAGS_AT: usize = 12;
+const FIXED_BYTES: usize = 13;
+
+/// Maximum header length.
+const HEADER_BYTES_MAX: usize = FIXED_BYTES + 24;
+
+/// A 16-byte handle to a version's packed bytes.
+pub(super) enum Version {
+    /// A placeholder, used only inside [`super::slots`].
+    Absent,
+    /// The version has its own allocation.
+    Alone(Thin),
+    /// The version is in a pack, at this offset.
+    Shared(u32, Arc<Pack>),
+}
+
+const _: () = assert!(size_of::<Version>() == 16, "part of the cost of a key");
+
+/// The properties of a version that a layer's accounting needs.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct VersionStats {
+    /// False for a tombstone.
+    pub(super) live: bool,
+    pub(super) value_bytes: u32,
+    /// Size of its allocation, or of its share of a pack.
+    pub(super) block_bytes: u32,
+}
+
+/// Length-prefixed versions in a single allocation, which is freed with the last of them. Recovery
+/// uses packs because it applies versions in bulk.
+#[derive(Debug, Default)]
+pub(super) struct Pack {
+    bytes: Vec<u8>,
+}
+
+impl Pack {
+    pub(super) fn with_capacity(bytes: usize) -> Pack {
+        Pack { bytes: Vec::with_capacity(bytes) }
+    }
+
+    /// Adds a put and returns its offset.
+    pub(super) fn put(
+        &mut self,
+        at: Position,
+        create: Revision,
+        version: i64,
+        lease: LeaseId,
+        value: &[u8],
+    ) -> (u32, VersionStats) {
+        self.push(&Header::put(at, create, version, lease), value, true)
+    }
+
+    /// Adds a tombstone, and returns its offset.
+    pub(super) fn tombstone(&mut self, at: Position) -> (u32, VersionStats) {
+        self.push(&Header::tombstone(at), &[], false)
+    }
+
+    fn push(&mut self, header: &Header, value: &[u8], live: bool) -> (u32, VersionStats) {
+        let at = u32::try_from(self.bytes.len()).expect("a pack has less than 4 GiB");
+        let header = header.bytes();
+        let len = (header.len() + value.len()) as u32;
+        self.bytes.extend_from_slice(&len.to_ne_bytes());
+        self.bytes.extend_from_slice(header);
+        self.bytes.extend_from_slice(value);
+        let block_bytes = LENGTH_BYTES as u32 + len;
+        (at, VersionStats { live, value_bytes: value.len() as u32, block_bytes })
+    }
+
+    /// Shrinks the allocation if more than half of it is unused. This copies the pack.
+    pub(super) fn shrink(&mut self) {
+        if self.bytes.len() < self.bytes.capacity() / 2 {
+            self.bytes.shrink_to_fit();
+        }
+    }
+
+    #[inline]
+    fn packed(&self, at: u32) -> Packed<'_> {
+        let (length, rest) =
+            self.bytes[at as usize..].split_first_chunk().expect("the offset of a version");
+        Packed(&rest[..u32::from_ne_bytes(*length) as usize])
+    }
+}
+
+/// The fields before the value.
+struct Header {
+    bytes: [u8; HEADER_BYTES_MAX],
+    len: usize,
+}
+
+impl Header {
+    fn put(at: Position, create: Revision, version: i64, lease: LeaseId) -> Header {
+        let first = version == 1 && create == at.0;
+        let flags = if first { FIRST } else { 0 } | if lease.is_some() { LEASED } else { 0 };
+        let mut header = Header::fixed(at, flags);
+        if !first {
+            header.push(&create.0.to_le_bytes());
+            header.push(&version.to_le_bytes());
+        }
+        if lease.is_some() {
+            header.push(&lease.0.to_le_bytes());
+        }
+        header
+    }
+
+    fn tombstone(at: Position) -> Header {
+        Header::fixed(at, TOMBSTONE)
+    }
+
+    fn fixed(at: Position, flags: u8) -> Header {
+        let mut header = Header { bytes: [0; HEADER_BYTES_MAX], len: 0 };
+        header.push(&at.0.0.to_le_bytes());
+        header.push(&at.1.to_le_bytes());
+        header.push(&[flags]);
+        header
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+
+    #[inline]
+    fn push(&mut self, field: &[u8]) {
+        self.bytes[self.len..self.len + field.len()].copy_from_slice(field);
+        self.len += field.len();
+    }
+}
+
+/// ```text
+/// offset  size  field
+///      0     8  modified   little-endian, like all integers here
+///      8     4  sub        the sub-revision
+///     12     1  flags      1 tombstone · 2 first version (create is modified, version is 1) · 4 has a lease
+///     13    16  create, version   not for a tombstone or a first version
+///      .     8  lease             only with flag 4
+///      .   len  value             up to the end
+/// ```
+///
+/// Most keys are written once and have no lease, so most headers are 13 bytes. With a 256-byte
+/// value and the length prefix, such a version fits in a 288-byte glibc allocation.
+struct Packed<'a>(&'a [u8]);
+
+impl Version {
+    pub(super) fn put(
+        at: Position,
+        create: Revision,
+        version: i64,
+        lease: LeaseId,
+        value: &[u8],
+    ) -> Version {
+        Version::Alone(Thin::concat(Header::put(at, create, version, lease).bytes(), value))
+    }
+
+    pub(super) fn tombstone(at: Position) -> Version {
+        Version::Alone(Thin::concat(Header::tombstone(at).bytes(), &[]))
+    }
+
+    #[inline]
+    fn packed(&self) -> Packed<'_> {
+        match self {
+            Version::Alone(bytes) => Packed(bytes),
+            Version::Shared(at, pack) => pack.packed(*at),
+            Version::Absent => unreachable!("placeholders are never read"),
+        }
+    }
+
+    pub(super) fn modified(&self) -> Revision {
+        self.position().0
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.packed().position()
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        self.packed().is_live()
+    }
+
+    /// The version as readers see it. As in etcd, a tombstone has only a key and a mod revision.
+    #[inline]
+    pub(super) fn view<'a>(&'a self, key: &'a [u8]) -> VersionRef<'a> {
+        self.packed().view(key)
+    }
+
+    pub(super) fn stats(&self) -> VersionStats {
+        let packed = self.packed();
+        let bytes = LENGTH_BYTES + packed.0.len();
+        let block_bytes = match self {
+            Version::Shared(..) => bytes,
+            _ => block_bytes(bytes),
+        } as u32;
+        let value_bytes = (packed.0.len() - packed.value_at()) as u32;
+        VersionStats { live: packed.is_live(), value_bytes, block_bytes }
+    }
+}
+
+impl<'a> Packed<'a> {
+    fn position(&self) -> Position {
+        let sub = self.0[SUB_AT..FLAGS_AT].try_into().expect("four bytes");
+        (Revision(self.number(0)), u32::from_le_bytes(sub))
+    }
+
+    fn is_live(&self) -> bool {
+        self.0[FLAGS_AT] & TOMBSTONE == 0
+    }
+
+    fn lease(&self) -> LeaseId {
+        match self.0[FLAGS_AT] & LEASED {
+            0 => LeaseId::NONE,
+            _ => LeaseId(self.number(self.value_at() - 8)),
+        }
+    }
+
+    #[inline]
+    fn view(&self, key: &'a [u8]) -> VersionRef<'a> {
+        let flags = self.0[FLAGS_AT];
+        let (modified, sub) = self.position();
+        let (create, version) = match flags & (FIRST | TOMBSTONE) {
+            0 => (Revision(self.number(FIXED_BYTES)), self.number(FIXED_BYTES + 8)),
+            FIRST => (modified, 1),
+            _ => (Revision::ZERO, 0),
+        };
+        let value = &self.0[self.value_at()..];
+        VersionRef { key, value, create, modified, sub, version, lease: self.lease() }
+    }
+
+    fn value_at(&self) -> usize {
+        let flags = self.0[FLAGS_AT];
+        FIXED_BYTES
+            + if flags & (FIRST | TOMBSTONE) == 0 { 16 } else { 0 }
+            + if flags & LEASED == 0 { 0 } else { 8 }
+    }
+
+    fn number(&self, at: usize) -> i64 {
+        i64::from_le_bytes(self.0[at..at + 8].try_into().expect("eight bytes"))
+    }
+}
+
+/// The size of a glibc allocation of `len` bytes: plus 8, rounded up to a multiple of 16, at least
+/// 32.
+pub(super) fn block_bytes(len: usize) -> usize {
+    (len + 8).next_multiple_of(16).max(32)
+}
+
+/// A version as readers see it, borrowed from the store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct VersionRef<'a> {
+    pub key: &'a [u8],
+    /// Empty for a tombstone, but a live version's value can be empty too.
+    pub value: &'a [u8],
+    /// Revision at which the key was created; zero for a tombstone.
+    pub create: Revision,
+    /// The mod revision.
+    pub modified: Revision,
+    /// The sub-revision.
+    pub sub: u32,
+    /// Number of puts since the key was created, including this one; zero for a tombstone.
+    pub version: i64,
+    pub lease: LeaseId,
+}
+
+impl VersionRef<'_> {
+    #[must_use]
+    pub fn is_tombstone(&self) -> bool {
+        self.version == 0
+    }
+
+    #[must_use]
+    pub fn position(&self) -> Position {
+        (self.modified, self.sub)
+    }
+}

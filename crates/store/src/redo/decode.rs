@@ -1,0 +1,267 @@
+//! Zero-copy decoding of redo records.
+
+use bytes::Bytes;
+
+use super::fields::{Field, Reader, Tagged};
+use super::{
+    Change, Configuration, Control, DELETE, EPOCH, MARKED_MEMBERS, MEMBERS, NO_OP, PART, PUT, Part,
+    REVOKE, Record, WRITE, Write,
+};
+use crate::format_version::{RECORDS, Release};
+use crate::types::{LeaseId, Revision};
+
+/// The bytes are not a record or message that this release knows. They have passed a checksum, so
+/// the cause is not disk or network corruption.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum Malformed {
+    #[error("a record of a newer release, with tag {tag}")]
+    Newer { tag: u8 },
+    /// No release produces these bytes.
+    #[error("malformed at byte {offset_bytes}")]
+    At {
+        /// Where decoding stopped.
+        offset_bytes: usize,
+    },
+}
+
+/// A decoded record. The common kinds borrow from the input.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Seen<'a> {
+    /// A [`Record::Write`], or one [part](Writes::part) of a large revision.
+    Write {
+        revision: Revision,
+        writes: Writes<'a>,
+    },
+    /// A [`Record::Revoke`].
+    Revoke {
+        at: Revision,
+        lease: LeaseId,
+        writes: Writes<'a>,
+    },
+    Other(Record),
+}
+
+/// Iterates over a record's writes, which were validated when the record was decoded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Writes<'a> {
+    /// The first write, kept decoded because most records have only one.
+    first: Option<SeenWrite<'a>>,
+    /// The number of writes after that, and their encoding.
+    left: usize,
+    bytes: &'a [u8],
+    /// Their place in a large revision; `None` if they are the whole revision.
+    pub part: Option<Part>,
+}
+
+/// A key and its new version.
+pub type SeenWrite<'a> = (&'a [u8], SeenChange<'a>);
+
+/// The borrowed form of [`Change`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SeenChange<'a> {
+    Put { value: &'a [u8], create: Revision, version: i64, lease: LeaseId },
+    Delete,
+}
+
+impl Change {
+    #[must_use]
+    pub fn borrowed(&self) -> SeenChange<'_> {
+        match *self {
+            Change::Put { ref value, create, version, lease } => {
+                SeenChange::Put { value, create, version, lease }
+            }
+            Change::Delete => SeenChange::Delete,
+        }
+    }
+}
+
+impl<'a> SeenChange<'a> {
+    fn value(&self) -> &'a [u8] {
+        match self {
+            SeenChange::Put { value, .. } => value,
+            SeenChange::Delete => &[],
+        }
+    }
+
+    /// The key's lease after the change.
+    #[must_use]
+    pub fn lease(&self) -> LeaseId {
+        match self {
+            SeenChange::Put { lease, .. } => *lease,
+            SeenChange::Delete => LeaseId::NONE,
+        }
+    }
+}
+
+impl<'a> Writes<'a> {
+    /// `bytes` must hold `count` valid writes.
+    pub(super) fn encoded(count: usize, bytes: &'a [u8]) -> Writes<'a> {
+        Writes { first: None, left: count, bytes, part: None }
+    }
+
+    /// Whether these are the last writes of their revision.
+    #[must_use]
+    pub fn completes(&self) -> bool {
+        self.part.is_none_or(|part| part.is_last)
+    }
+
+    /// The writes with their sub-revisions.
+    pub fn numbered(self) -> impl Iterator<Item = (u32, SeenWrite<'a>)> {
+        (self.part.map_or(0, |part| part.first_sub)..).zip(self)
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.first.is_none() && self.left == 0
+    }
+
+    /// Approximate size of the remaining writes.
+    #[must_use]
+    pub fn len_bytes(&self) -> usize {
+        let first = self.first.map_or(0, |(key, change)| key.len() + change.value().len());
+        first + self.bytes.len()
+    }
+
+    /// Copies the remaining writes.
+    #[must_use]
+    pub fn to_vec(self) -> Vec<Write> {
+        let owned = self.map(|(key, change)| {
+            let change = match change {
+                SeenChange::Put { value, create, version, lease } => {
+                    Change::Put { value: Bytes::copy_from_slice(value), create, version, lease }
+                }
+                SeenChange::Delete => Change::Delete,
+            };
+            Write { key: Bytes::copy_from_slice(key), change }
+        });
+        owned.collect()
+    }
+}
+
+impl<'a> Iterator for Writes<'a> {
+    type Item = SeenWrite<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<SeenWrite<'a>> {
+        if let Some(first) = self.first.take() {
+            return Some(first);
+        }
+        self.left = self.left.checked_sub(1)?;
+        let mut reader = Reader::new(self.bytes);
+        let write = reader.write().expect("checked when the record was read");
+        self.bytes = &self.bytes[reader.at..];
+        Some(write)
+    }
+}
+
+/// Returns the part header if the log entry holds part of a large revision. A part never shares its
+/// entry. O(1).
+#[must_use]
+pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
+    Reader::new(entry.strip_prefix(&[PART])?).part().ok()
+}
+
+impl<'a> Reader<'a> {
+    /// Decodes the next record, or returns `None` at the end.
+    pub fn record(&mut self) -> Result<Option<Seen<'a>>, Malformed> {
+        if self.is_at_end() {
+            return Ok(None);
+        }
+        let record = match self.byte()? {
+            WRITE => Seen::Write { revision: Field::get(self)?, writes: self.writes()? },
+            PART => {
+                let (revision, part) = self.part()?;
+                Seen::Write { revision, writes: Writes { part: Some(part), ..self.writes()? } }
+            }
+            REVOKE => Seen::Revoke {
+                at: Field::get(self)?,
+                lease: Field::get(self)?,
+                writes: self.writes()?,
+            },
+            NO_OP => Seen::Other(Record::NoOp { epoch: Field::get(self)? }),
+            EPOCH => Seen::Other(Record::Epoch {
+                epoch: Field::get(self)?,
+                cut: Field::get(self)?,
+                barriers: Field::get(self)?,
+            }),
+            tag @ (MEMBERS | MARKED_MEMBERS) => {
+                let (version, members, joining) =
+                    (Field::get(self)?, Field::get(self)?, Field::get(self)?);
+                let mut configuration =
+                    Configuration { version, members, joining, ..Configuration::default() };
+                if tag == MARKED_MEMBERS {
+                    configuration.birth = Field::get(self)?;
+                    configuration.marks = Vec::get(self)?.into_iter().collect();
+                }
+                if !configuration.is_valid() {
+                    return Err(self.malformed());
+                }
+                Seen::Other(Record::Members(configuration))
+            }
+            tag if !Release::own().knows(RECORDS, tag) => return Err(Malformed::Newer { tag }),
+            tag => {
+                let stamp = Field::get(self)?;
+                Seen::Other(Record::Control { stamp, control: self.control(tag)? })
+            }
+        };
+        Ok(Some(record))
+    }
+
+    fn control(&mut self, tag: u8) -> Result<Control, Malformed> {
+        if let [grant, next] = super::GRANTS
+            && tag == next
+        {
+            let grant = self.control(grant)?;
+            self.number()?;
+            return Ok(grant);
+        }
+        let control = Control::get_fields(tag, self)?;
+        match &control {
+            Control::Map { ranges, .. } => {
+                let has_all_keys = ranges.first().is_some_and(|(start, _)| start.is_empty());
+                if !has_all_keys || !ranges.is_sorted_by(|a, b| a.0 < b.0) {
+                    return Err(self.malformed());
+                }
+            }
+            // Later records may use formats that this release does not know.
+            Control::Version(version) if version.release > Release::own() => {
+                return Err(Malformed::Newer { tag });
+            }
+            _ => {}
+        }
+        Ok(control)
+    }
+
+    fn part(&mut self) -> Result<(Revision, Part), Malformed> {
+        let revision = Field::get(self)?;
+        let first_sub = u32::try_from(self.number()?).map_err(|_| self.malformed())?;
+        Ok((revision, Part { first_sub, is_last: Field::get(self)? }))
+    }
+
+    fn writes(&mut self) -> Result<Writes<'a>, Malformed> {
+        let count = self.count()?;
+        let first = if count > 0 { Some(self.write()?) } else { None };
+        let (from, left) = (self.at, count.saturating_sub(1));
+        for _ in 0..left {
+            self.write()?;
+        }
+        Ok(Writes { first, left, bytes: &self.bytes[from..self.at], part: None })
+    }
+
+    #[inline]
+    fn write(&mut self) -> Result<SeenWrite<'a>, Malformed> {
+        let tag = self.byte()?;
+        let key = self.string()?;
+        let change = match tag {
+            PUT => SeenChange::Put {
+                value: self.string()?,
+                create: Field::get(self)?,
+                version: Field::get(self)?,
+                lease: Field::get(self)?,
+            },
+            DELETE => SeenChange::Delete,
+            _ => return Err(self.malformed()),
+        };
+        Ok((key, change))
+    }
+}

@@ -1,0 +1,411 @@
+//! The binary encoding of redo records and peer messages. Each type declares its format once, for
+//! both encoding and decoding.
+//!
+//! ```text
+//! number              LEB128 varint; negatives use two's complement, which is long but rare
+//! bytes, text         length, then the bytes; the same for a protobuf message
+//! list, option        count, then the items; an option is a list of at most one
+//! struct, enum        the fields in a fixed order, preceded by the variant's tag for an enum
+//! ```
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use cored_proto::{authpb, etcdserverpb as pb};
+use prost::Message;
+
+use super::Malformed;
+use crate::format_version::{ClusterVersion, Downgrade, Release};
+use crate::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
+
+/// A value that can be encoded in a record or message.
+pub trait Field: Sized {
+    /// Appends the encoded value.
+    fn put(&self, out: &mut Vec<u8>);
+
+    /// Decodes a value.
+    fn get(from: &mut Reader<'_>) -> Result<Self, Malformed>;
+}
+
+/// An enum whose variants are identified by a tag.
+pub trait Tagged: Sized {
+    fn tag(&self) -> u8;
+
+    /// Appends the variant's fields, without the tag.
+    fn put_fields(&self, out: &mut Vec<u8>);
+
+    /// Decodes the fields of the variant with this tag. Fails if the tag is unknown.
+    fn get_fields(tag: u8, from: &mut Reader<'_>) -> Result<Self, Malformed>;
+}
+
+impl<T: Tagged> Field for T {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push(self.tag());
+        self.put_fields(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<T, Malformed> {
+        let tag = from.byte()?;
+        T::get_fields(tag, from)
+    }
+}
+
+/// Implements [`Field`] for structs, encoding the fields in the order listed.
+#[macro_export]
+macro_rules! fields {
+    ($($name:ident { $($field:tt),+ $(,)? })+) => { $(
+        impl $crate::redo::fields::Field for $name {
+            #[inline]
+            fn put(&self, out: &mut Vec<u8>) {
+                $($crate::redo::fields::Field::put(&self.$field, out);)+
+            }
+
+            #[inline]
+            fn get(
+                from: &mut $crate::redo::Reader<'_>,
+            ) -> Result<$name, $crate::redo::Malformed> {
+                Ok($name { $($field: $crate::redo::fields::Field::get(from)?),+ })
+            }
+        }
+    )+ };
+}
+
+/// Implements [`Tagged`] for an enum. Variants listed after `flat` wrap an enum with its own tags.
+/// Those after `never` are never encoded. A field of a foreign type, which cannot implement [`Field`],
+/// is written `name as module`, where the module has the functions `put` and `get`.
+#[macro_export]
+macro_rules! variants {
+    ($name:ident {
+        $($tag:literal $variant:ident $(($($item:ident $(as $item_by:ident)?),+))?
+            $({ $($field:ident $(as $field_by:ident)?),+ })?,)+
+        $(flat $($flat:ident)+,)?
+        $(never $($never:ident)+,)?
+    }) => {
+        impl $crate::redo::fields::Tagged for $name {
+            fn tag(&self) -> u8 {
+                match self {
+                    $($name::$variant { .. } => $tag,)+
+                    $($($name::$flat(inner) => inner.tag(),)+)?
+                    $($($name::$never { .. } => unreachable!("this variant is never encoded"),)+)?
+                }
+            }
+
+            fn put_fields(&self, _out: &mut Vec<u8>) {
+                match self {
+                    $($name::$variant $(($($item),+))? $({ $($field),+ })? => {
+                        $($($crate::codec_fn!(put $($item_by)?)($item, _out);)+)?
+                        $($($crate::codec_fn!(put $($field_by)?)($field, _out);)+)?
+                    })+
+                    $($($name::$flat(inner) => inner.put_fields(_out),)+)?
+                    $($($name::$never { .. } => unreachable!("it has no tag"),)+)?
+                }
+            }
+
+            fn get_fields(
+                tag: u8,
+                from: &mut $crate::redo::Reader<'_>,
+            ) -> Result<$name, $crate::redo::Malformed> {
+                Ok(match tag {
+                    $($tag => {
+                        $($(let $item = $crate::codec_fn!(get $($item_by)?)(from)?;)+)?
+                        $($(let $field = $crate::codec_fn!(get $($field_by)?)(from)?;)+)?
+                        $name::$variant $(($($item),+))? $({ $($field),+ })?
+                    })+
+                    _ => {
+                        $($(if let Ok(inner) = $crate::redo::fields::Tagged::get_fields(tag, from) {
+                            return Ok($name::$flat(inner));
+                        })+)?
+                        return Err(from.malformed());
+                    }
+                })
+            }
+        }
+    };
+}
+
+/// Implements [`Field`] for a type by converting it to and from another.
+#[macro_export]
+macro_rules! written_as {
+    ($($name:ty as $other:ty: $to:expr, $from:expr;)+) => { $(
+        impl $crate::redo::fields::Field for $name {
+            #[inline]
+            fn put(&self, out: &mut Vec<u8>) {
+                let to: fn(&$name) -> $other = $to;
+                $crate::redo::fields::Field::put(&to(self), out);
+            }
+
+            #[inline]
+            fn get(
+                from: &mut $crate::redo::Reader<'_>,
+            ) -> Result<$name, $crate::redo::Malformed> {
+                let convert: fn($other) -> Option<$name> = $from;
+                convert($crate::redo::fields::Field::get(from)?).ok_or_else(|| from.malformed())
+            }
+        }
+    )+ };
+}
+
+/// Calls `put` or `get` of [`Field`], or of the given module.
+#[macro_export]
+macro_rules! codec_fn {
+    ($function:ident) => {
+        $crate::redo::fields::Field::$function
+    };
+    ($function:ident $module:ident) => {
+        $module::$function
+    };
+}
+
+/// Appends a varint.
+#[inline]
+pub fn number(out: &mut Vec<u8>, mut n: u64) {
+    while n > 0x7f {
+        out.push(n as u8 | 0x80);
+        n >>= 7;
+    }
+    out.push(n as u8);
+}
+
+/// Appends a length-prefixed byte string.
+#[inline]
+pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
+    number(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// A zero-copy decoder of consecutive fields.
+#[derive(Clone, Debug)]
+pub struct Reader<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) at: usize,
+}
+
+impl<'a> Reader<'a> {
+    #[must_use]
+    pub fn new(bytes: &'a [u8]) -> Reader<'a> {
+        Reader::from(bytes, 0)
+    }
+
+    /// Starts reading at offset `at`.
+    #[must_use]
+    pub fn from(bytes: &'a [u8], at: usize) -> Reader<'a> {
+        Reader { bytes, at }
+    }
+
+    /// The offset of the next field.
+    #[must_use]
+    pub fn at(&self) -> usize {
+        self.at
+    }
+
+    #[must_use]
+    pub fn is_at_end(&self) -> bool {
+        self.at == self.bytes.len()
+    }
+
+    /// An error at the current offset.
+    #[must_use]
+    pub fn malformed(&self) -> Malformed {
+        Malformed::At { offset_bytes: self.at }
+    }
+
+    #[inline]
+    pub fn byte(&mut self) -> Result<u8, Malformed> {
+        let byte = *self.bytes.get(self.at).ok_or_else(|| self.malformed())?;
+        self.at += 1;
+        Ok(byte)
+    }
+
+    /// Reads a varint.
+    #[inline]
+    pub fn number(&mut self) -> Result<u64, Malformed> {
+        let mut n = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.byte()?;
+            n |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(n);
+            }
+        }
+        Err(self.malformed())
+    }
+
+    /// Reads a length-prefixed byte string without copying it.
+    #[inline]
+    pub fn string(&mut self) -> Result<&'a [u8], Malformed> {
+        let len = self.count()?;
+        let from = self.at;
+        self.at += len;
+        Ok(&self.bytes[from..self.at])
+    }
+
+    /// Reads a length or item count. Every item takes at least one byte, so the count is checked
+    /// against the remaining input and cannot cause a huge allocation.
+    #[inline]
+    pub(super) fn count(&mut self) -> Result<usize, Malformed> {
+        let count = self.number()?;
+        if count > (self.bytes.len() - self.at) as u64 {
+            return Err(self.malformed());
+        }
+        Ok(count as usize)
+    }
+
+    /// Reads a protobuf message.
+    pub(super) fn message<M: Message + Default>(&mut self) -> Result<M, Malformed> {
+        M::decode(self.string()?).map_err(|_| self.malformed())
+    }
+}
+
+written_as! {
+    i64 as u64: |n| *n as u64, |n| Some(n as i64);
+    i32 as i64: |n| (*n).into(), |n| n.try_into().ok();
+    u32 as u64: |n| (*n).into(), |n| n.try_into().ok();
+    u16 as u64: |n| (*n).into(), |n| n.try_into().ok();
+    bool as u64: |flag| (*flag).into(), |n| (n < 2).then_some(n == 1);
+    Option<Release> as u16: |release| release.map_or(0, Release::number),
+        |n| Some((n > 0).then(|| Release::from_number(n)));
+    Downgrade as u64: |downgrade| *downgrade as u64,
+        |n| [Downgrade::No, Downgrade::Begun, Downgrade::Written].into_iter().find(|it| *it as u64 == n);
+    ClusterVersion as (u16, Downgrade): |version| (version.release.number(), version.downgrade),
+        |(n, downgrade)| Some(ClusterVersion { release: Release::from_number(n), downgrade });
+}
+
+fields! {
+    Revision { 0 }
+    LeaseId { 0 }
+    LaneId { 0 }
+    CoreId { 0 }
+    KeyRange { start, end }
+}
+
+impl Field for u64 {
+    #[inline]
+    fn put(&self, out: &mut Vec<u8>) {
+        number(out, *self);
+    }
+
+    #[inline]
+    fn get(from: &mut Reader<'_>) -> Result<u64, Malformed> {
+        from.number()
+    }
+}
+
+/// Byte strings and text are copied, because they outlive the input buffer.
+#[macro_export]
+macro_rules! strings {
+    ($($name:ty: $from:expr;)+) => { $(
+        impl Field for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                string(out, self[..].as_ref());
+            }
+
+            fn get(from: &mut Reader<'_>) -> Result<$name, Malformed> {
+                let convert: fn(&[u8]) -> Option<$name> = $from;
+                convert(from.string()?).ok_or_else(|| from.malformed())
+            }
+        }
+    )+ };
+}
+
+strings! {
+    Bytes: |bytes| Some(Bytes::copy_from_slice(bytes));
+    BytesMut: |bytes| Some(bytes.into());
+    Vec<u8>: |bytes| Some(bytes.to_vec());
+    String: |bytes| std::str::from_utf8(bytes).ok().map(str::to_owned);
+    Arc<str>: |bytes| std::str::from_utf8(bytes).ok().map(Arc::from);
+}
+
+#[macro_export]
+macro_rules! messages {
+    ($($name:ty),+ $(,)?) => { $(
+        impl Field for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                number(out, self.encoded_len() as u64);
+                self.encode(out).expect("a vector grows as needed");
+            }
+
+            fn get(from: &mut Reader<'_>) -> Result<$name, Malformed> {
+                from.message()
+            }
+        }
+    )+ };
+}
+
+messages! {
+    authpb::Permission, authpb::UserAddOptions, pb::AlarmMember, pb::AlarmRequest, pb::DeleteRangeRequest,
+    pb::DeleteRangeResponse, pb::Member, pb::PutRequest, pb::PutResponse, pb::RangeRequest, pb::TxnRequest, pb::TxnResponse,
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        number(out, self.len() as u64);
+        self.iter().for_each(|item| item.put(out));
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Vec<T>, Malformed> {
+        (0..from.count()?).map(|_| T::get(from)).collect()
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.is_some().put(out);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Option<T>, Malformed> {
+        if bool::get(from)? { T::get(from).map(Some) } else { Ok(None) }
+    }
+}
+
+/// A deleted user or role is encoded as an empty message. An existing one is never empty, since it
+/// has a name.
+#[macro_export]
+macro_rules! deletable {
+    ($($name:ty),+) => { $(
+        impl Field for Option<$name> {
+            fn put(&self, out: &mut Vec<u8>) {
+                string(out, &self.as_ref().map_or_else(Vec::new, Message::encode_to_vec));
+            }
+
+            fn get(from: &mut Reader<'_>) -> Result<Option<$name>, Malformed> {
+                let is_deleted = from.clone().number()? == 0;
+                from.message().map(|record| (!is_deleted).then_some(record))
+            }
+        }
+    )+ };
+}
+
+deletable!(authpb::User, authpb::Role);
+
+impl<T: Field> Field for Arc<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        (**self).put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Arc<T>, Malformed> {
+        T::get(from).map(Arc::new)
+    }
+}
+
+impl Field for Arc<[u64]> {
+    fn put(&self, out: &mut Vec<u8>) {
+        number(out, self.len() as u64);
+        self.iter().for_each(|n| number(out, *n));
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Arc<[u64]>, Malformed> {
+        Vec::get(from).map(Arc::from)
+    }
+}
+
+impl<A: Field, B: Field> Field for (A, B) {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<(A, B), Malformed> {
+        Ok((A::get(from)?, B::get(from)?))
+    }
+}

@@ -1,0 +1,77 @@
+//! The encodings of this crate's types that occur only in messages between members. The rest of that format is in the
+//! engine's `codec`; errors share one range of tags with those listed there.
+
+use super::fields::{Field, string};
+use super::{Configuration, Malformed, Reader, Record, Seen};
+use crate::auth::{Command, Forbidden, Hash, Login, Permit, Principal, Refusal as AuthRefusal};
+use crate::format_version::Release;
+use crate::txn::Refusal;
+use crate::{fields, variants, written_as};
+
+variants! { Command {
+    1 Enable,
+    2 Disable,
+    3 UserAdd { name, password, options },
+    4 UserDelete { name },
+    5 UserChangePassword { name, password },
+    6 UserGrantRole { user, role },
+    7 UserRevokeRole { user, role },
+    8 RoleAdd { name },
+    9 RoleDelete { name },
+    10 RoleGrantPermission { role, permission },
+    11 RoleRevokePermission { role, key, range_end },
+} }
+
+variants! { Refusal {
+    1 KeyNotFound,
+    2 LeaseNotFound,
+    3 Compacted,
+    4 FutureRevision,
+    35 TooLong,
+    36 KeepsTooMuch,
+    37 ReadsTooMuch,
+} }
+
+variants! { AuthRefusal {
+    20 RootUserNotExist,
+    21 RootRoleNotExist,
+    22 UserAlreadyExist,
+    23 UserEmpty,
+    24 UserNotFound,
+    25 RoleAlreadyExist,
+    26 RoleNotFound,
+    27 RoleEmpty,
+    28 PermissionNotGiven,
+    29 PermissionDenied,
+    30 RoleNotGranted,
+    31 PermissionNotGranted,
+    32 NoPasswordUser,
+    33 OldRevision,
+    34 InvalidManagement,
+} }
+
+fields! {
+    Login { token, user, since }
+    Principal { user, revision }
+    Hash { 0 }
+    Forbidden { ranges, why }
+}
+
+written_as! {
+    Permit as u64: |permit| permit.number(), |number| Some(Permit::from_number(number));
+}
+
+impl Field for Configuration {
+    fn put(&self, out: &mut Vec<u8>) {
+        let mut record = Vec::new();
+        super::encode(&mut record, &Record::Members(self.clone()), Release::OLDEST);
+        string(out, &record);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Configuration, Malformed> {
+        match Reader::new(from.string()?).record() {
+            Ok(Some(Seen::Other(Record::Members(configuration)))) => Ok(configuration),
+            _ => Err(from.malformed()),
+        }
+    }
+}

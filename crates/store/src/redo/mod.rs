@@ -1,0 +1,359 @@
+//! Redo records, which form the payload of Raft entries. The format is specified in
+//! `docs/formats.md`, section "Redo".
+//!
+//! A record holds a request's result rather than the request itself: "at revision 41, key `a` got
+//! this value". A Raft entry is the concatenation of one turn's records. Integers are LEB128
+//! varints, and byte strings are length-prefixed.
+
+mod chunks;
+mod decode;
+pub mod fields;
+mod message_fields;
+mod text;
+
+pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};
+pub use decode::{Malformed, Seen, SeenChange, SeenWrite, Writes, part_in};
+pub use fields::Reader;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use cored_proto::authpb::{Role, User};
+use cored_proto::etcdserverpb as pb;
+
+use crate::format_version::{ClusterVersion, RECORDS, Release};
+use crate::types::{LaneId, LeaseId, Revision};
+use fields::{Field, Tagged, number, string};
+
+/// A change to one key. Its index in the record is its sub-revision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Write {
+    pub key: Bytes,
+    pub change: Change,
+}
+
+/// The new version of a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Change {
+    Put {
+        value: Bytes,
+        /// Revision at which the key was created.
+        create: Revision,
+        /// Number of puts since then, including this one.
+        version: i64,
+        lease: LeaseId,
+    },
+    Delete,
+}
+
+/// A record in a lane's log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Record {
+    /// A write transaction: one revision, any number of keys.
+    Write {
+        revision: Revision,
+        /// In sub-revision order.
+        writes: Vec<Write>,
+    },
+    /// A control state change (lane 0).
+    Control {
+        /// The revision counter when the record was proposed, which orders it among the writes
+        /// (R13).
+        stamp: Revision,
+        control: Control,
+    },
+    /// A lease was revoked or expired. Its keys are deleted in one revision.
+    Revoke {
+        /// The revision, or a stamp if the lease had no keys.
+        at: Revision,
+        lease: LeaseId,
+        /// Tombstones for its keys.
+        writes: Vec<Write>,
+    },
+    /// A leader logs this in every lane after a membership change, because committing it proves
+    /// that the lane has a quorum under the new membership (R15).
+    NoOp { epoch: u64 },
+    /// Starts an epoch. Records of earlier epochs with a revision above `cut` are void (lane 0,
+    /// R5).
+    Epoch {
+        epoch: u64,
+        /// The resume revision (P in R5).
+        cut: Revision,
+        /// For each lane, the index and term of the entry that opens the epoch.
+        barriers: Vec<(u64, u64)>,
+    },
+    /// A new membership (lane 0). It takes effect as soon as it is committed, and no epoch voids it
+    /// (R15).
+    Members(Configuration),
+}
+
+/// The cluster membership.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Configuration {
+    /// Incremented by each change.
+    pub version: u64,
+    /// Sorted by ID.
+    pub members: Vec<pb::Member>,
+    /// Members that become voters once they have caught up. Until then they are treated as
+    /// learners.
+    pub joining: Vec<u64>,
+    /// The known directory IDs, by member ID. Each data directory has its own random ID.
+    pub marks: BTreeMap<u64, u64>,
+    /// The incarnation ID: the ID of the directory in which the first membership with directory IDs
+    /// was created. It distinguishes clusters created with the same flags. 0 if `marks` is not in
+    /// use yet.
+    pub birth: u64,
+}
+
+impl Configuration {
+    /// A single-member cluster, with only the member ID filled in.
+    #[must_use]
+    pub fn single(id: u64) -> Configuration {
+        let members = vec![pb::Member { id, ..Default::default() }];
+        Configuration { members, ..Configuration::default() }
+    }
+
+    /// Whether the member IDs are non-zero, sorted and unique, and at least one member is a voter.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let votes = |it: &pb::Member| !it.is_learner && !self.joining.contains(&it.id);
+        self.members.iter().any(votes)
+            && self.members[0].id != 0
+            && self.members.is_sorted_by(|a, b| a.id < b.id)
+    }
+
+    /// Whether this membership supersedes `known`.
+    ///
+    /// A new member starts with a membership that has no directory IDs. Such a membership never
+    /// supersedes one that has them, and is superseded by the same version with them.
+    #[must_use]
+    pub fn replaces(&self, known: &Configuration) -> bool {
+        match (self.birth != 0, known.birth != 0) {
+            (false, true) => false,
+            (true, false) => self.version >= known.version,
+            _ => self.version > known.version,
+        }
+    }
+}
+
+/// Alarm type for a member's full disk, which has no etcd equivalent.
+pub const FULL_DISK: i32 = i32::MIN;
+
+/// Alarm type raised, for member 0, while this cluster is a standby.
+pub const FOLLOWS: i32 = i32::MIN + 1;
+
+/// Whether alarms of this type may be raised and cleared only by the cluster itself, not by clients
+/// or backups.
+#[must_use]
+pub fn is_internal_alarm(kind: i32) -> bool {
+    matches!(kind, FULL_DISK | FOLLOWS)
+}
+
+/// Control state changes that touch no key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Control {
+    /// Grants a lease.
+    Grant {
+        lease: LeaseId,
+        ttl_s: i64,
+    },
+    /// Remaining lease TTLs in seconds; 0 means the full TTL.
+    Remaining(Vec<(LeaseId, i64)>),
+    /// Compacts the history below this revision.
+    Compact(Revision),
+    /// Raises or clears a member's alarm.
+    Alarm {
+        /// The member ID, as given by the caller.
+        member: u64,
+        /// etcd's alarm type, or [`FULL_DISK`].
+        alarm: i32,
+        /// True to raise, false to clear.
+        on: bool,
+    },
+    /// The range map.
+    Map {
+        /// Incremented by each change.
+        version: u64,
+        /// Each range's first key and owning lane, in ascending order. The first range starts at
+        /// the empty key.
+        ranges: Vec<(Bytes, LaneId)>,
+    },
+    Auth(Auth),
+    /// A member's name and client URLs.
+    Member(pb::Member),
+    Version(ClusterVersion),
+}
+
+/// Users or roles by name, each with its new record, or `None` if it was deleted.
+pub type Changes<T> = Vec<(Bytes, Option<T>)>;
+
+/// A change to users and roles. A record that lists all of them rebuilds the entire auth store.
+///
+/// Deleting a role also revokes it from all users, without listing them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Auth {
+    /// Whether auth is enabled after the change.
+    pub enabled: bool,
+    /// The auth revision after the change; 0 is treated as 1.
+    pub revision: u64,
+    pub users: Changes<User>,
+    pub roles: Changes<Role>,
+}
+
+impl Auth {
+    /// A number that increases with every change. The revision alone does not: as in etcd, enabling
+    /// auth leaves it unchanged.
+    #[must_use]
+    pub fn version(&self) -> i128 {
+        2 * i128::from(self.revision.max(1)) + i128::from(self.enabled)
+    }
+}
+
+crate::fields! { Auth { enabled, revision, users, roles } }
+
+// These are record tags. The stamp follows the tag.
+crate::variants! { Control {
+    3 Grant { lease, ttl_s },
+    4 Remaining(leases),
+    5 Compact(at),
+    6 Map { version, ranges },
+    9 Alarm { member, alarm, on },
+    10 Auth(auth),
+    11 Member(member),
+    14 Version(version),
+} }
+
+impl Record {
+    /// The record's revision or stamp, if it has one.
+    #[must_use]
+    pub fn at(&self) -> Option<Revision> {
+        match self {
+            Record::Write { revision, .. } => Some(*revision),
+            Record::Control { stamp, .. } => Some(*stamp),
+            Record::Revoke { at, .. } => Some(*at),
+            Record::NoOp { .. } | Record::Epoch { .. } | Record::Members(_) => None,
+        }
+    }
+
+    /// The revision that the record allocated, if any.
+    #[must_use]
+    pub fn revision(&self) -> Option<Revision> {
+        match self {
+            Record::Write { revision, .. } => Some(*revision),
+            Record::Revoke { at, writes, .. } if !writes.is_empty() => Some(*at),
+            _ => None,
+        }
+    }
+}
+
+const WRITE: u8 = 1;
+const REVOKE: u8 = 2;
+const NO_OP: u8 = 7;
+const EPOCH: u8 = 8;
+const MEMBERS: u8 = 12;
+const MARKED_MEMBERS: u8 = 13;
+const PART: u8 = 15;
+/// The tag of a grant, and of the simulated next release's grant, which has an extra dummy field.
+const GRANTS: [u8; 2] = [3, 20];
+
+const PUT: u8 = 0;
+const DELETE: u8 = 1;
+
+/// Appends a put to a record started with [`begin_write`]. Avoids building a [`Write`], which would
+/// copy the value.
+pub fn put(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    value: &[u8],
+    create: Revision,
+    version: i64,
+    lease: LeaseId,
+) {
+    out.push(PUT);
+    string(out, key);
+    string(out, value);
+    create.put(out);
+    version.put(out);
+    lease.put(out);
+}
+
+/// Starts a [`Record::Write`]. Must be followed by `count` calls to [`put`] or [`delete`].
+pub fn begin_write(out: &mut Vec<u8>, revision: Revision, count: usize) {
+    out.push(WRITE);
+    revision.put(out);
+    number(out, count as u64);
+}
+
+/// Appends a tombstone to a record started with [`begin_write`].
+pub fn delete(out: &mut Vec<u8>, key: &[u8]) {
+    out.push(DELETE);
+    string(out, key);
+}
+
+fn writes(out: &mut Vec<u8>, writes: &[Write]) {
+    number(out, writes.len() as u64);
+    writes.iter().for_each(|it| write(out, it));
+}
+
+fn write(out: &mut Vec<u8>, write: &Write) {
+    match &write.change {
+        Change::Put { value, create, version, lease } => {
+            put(out, &write.key, value, *create, *version, *lease);
+        }
+        Change::Delete => delete(out, &write.key),
+    }
+}
+
+/// Appends a record in a format that members running `release` can read.
+///
+/// # Panics
+/// If that release does not know the record type. Callers must check the cluster version first.
+pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
+    let from = out.len();
+    match record {
+        Record::Write { revision, writes: changes } => {
+            out.push(WRITE);
+            revision.put(out);
+            writes(out, changes);
+        }
+        Record::Revoke { at, lease, writes: changes } => {
+            out.push(REVOKE);
+            at.put(out);
+            lease.put(out);
+            writes(out, changes);
+        }
+        Record::Control { stamp, control } => {
+            out.push(control.tag());
+            stamp.put(out);
+            control.put_fields(out);
+        }
+        Record::NoOp { epoch } => {
+            out.push(NO_OP);
+            epoch.put(out);
+        }
+        Record::Epoch { epoch, cut, barriers } => {
+            out.push(EPOCH);
+            epoch.put(out);
+            cut.put(out);
+            barriers.put(out);
+        }
+        Record::Members(Configuration { version, members, joining, marks, birth }) => {
+            out.push(if *birth == 0 { MEMBERS } else { MARKED_MEMBERS });
+            version.put(out);
+            members.put(out);
+            joining.put(out);
+            if *birth != 0 {
+                birth.put(out);
+                marks.iter().map(|(member, mark)| (*member, *mark)).collect::<Vec<_>>().put(out);
+            }
+        }
+    }
+    if out[from] == GRANTS[0] && release.knows(RECORDS, GRANTS[1]) {
+        out[from] = GRANTS[1];
+        number(out, 0);
+    }
+    release.check(RECORDS, out[from]);
+}
+
+#[cfg(test)]
+mod tests;

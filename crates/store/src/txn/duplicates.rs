@@ -1,0 +1,70 @@
+//! Detects transactions that could write a key twice, which etcd rejects.
+
+use std::collections::BTreeSet;
+
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request;
+
+use crate::types::KeyRange;
+use crate::types::set::KeySet;
+
+/// Whether two operations on one branch could write the same key: two puts, or a put inside a
+/// deleted range. As in etcd, a range whose `range_end` is "\0" counts as empty here, and both
+/// branches of a nested transaction may write the same key.
+#[must_use]
+pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
+    writes_of(&txn.success).is_none() || writes_of(&txn.failure).is_none()
+}
+
+/// The keys that a branch writes. Nesting allows hundreds of thousands of operations per request,
+/// too many to compare pairwise.
+#[derive(Default)]
+struct BranchWrites<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    deletes: KeySet,
+}
+
+impl<'a> BranchWrites<'a> {
+    /// Adds puts of distinct keys. Returns false if any of them was already written.
+    fn put(&mut self, mut keys: BTreeSet<&'a [u8]>) -> bool {
+        if keys.iter().any(|key| self.deletes.contains(key)) {
+            return false;
+        }
+        if keys.len() > self.puts.len() {
+            std::mem::swap(&mut keys, &mut self.puts);
+        }
+        keys.into_iter().all(|key| self.puts.insert(key))
+    }
+}
+
+fn writes_of(ops: &[pb::RequestOp]) -> Option<BranchWrites<'_>> {
+    let mut all = BranchWrites::default();
+    for op in ops {
+        if let Some(Request::RequestDeleteRange(delete)) = &op.request {
+            all.deletes.add(match &delete.range_end[..] {
+                [] => KeyRange::single(&delete.key),
+                end => KeyRange { start: delete.key.to_vec(), end: Some(end.to_vec()) },
+            });
+        }
+    }
+    for op in ops {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            let (mut then, mut other) = (writes_of(&nested.success)?, writes_of(&nested.failure)?);
+            // Both branches may write the same key, since only one runs.
+            then.puts.append(&mut other.puts);
+            if !all.put(then.puts) {
+                return None;
+            }
+            all.deletes.join(then.deletes);
+            all.deletes.join(other.deletes);
+        }
+    }
+    for op in ops {
+        if let Some(Request::RequestPut(put)) = &op.request
+            && (all.deletes.contains(&put.key) || !all.puts.insert(&put.key))
+        {
+            return None;
+        }
+    }
+    Some(all)
+}

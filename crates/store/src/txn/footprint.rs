@@ -1,0 +1,100 @@
+//! A transaction's footprint: everything it may touch, whichever branches run.
+
+use std::cell::LazyCell;
+
+use crate::limits::Limits;
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request;
+
+use super::reads::within;
+use crate::mvcc::Store;
+use crate::types::{KeyRange, LeaseId, Revision};
+
+/// The key ranges and leases used by all compares and branches. To run the transaction, either one
+/// shard must own them all or they must be latched. Empty ranges are omitted, since any shard can
+/// read them.
+#[derive(Default, Debug, Clone)]
+pub struct Footprint {
+    /// Ranges whose latest versions are read or written.
+    pub ranges: Vec<KeyRange>,
+    /// Ranges that are only read at an old revision.
+    pub past: Vec<(KeyRange, Revision)>,
+    /// Indexes of the `ranges` that are deletions. Their keys are visited once, however many
+    /// deletions overlap.
+    deleted: Vec<usize>,
+    /// Leases referenced by puts.
+    pub leases: Vec<LeaseId>,
+}
+
+impl Footprint {
+    #[must_use]
+    pub fn of(txn: &pb::TxnRequest) -> Footprint {
+        let mut footprint = Footprint::default();
+        footprint.add(txn);
+        footprint
+    }
+
+    /// A lower bound on redundant reads: the keys that the ranges read within `owned`, minus the
+    /// number of keys in `owned`. Single keys and deletions are not counted. `owned` must be sorted
+    /// and disjoint.
+    ///
+    /// O(log n) per range, but O(n) for a range at an old revision. Stops counting above
+    /// [`Limits::txn_repeated_keys`].
+    #[must_use]
+    pub fn repeated_keys(&self, store: &Store, owned: &[KeyRange], limits: &Limits) -> usize {
+        let past = self.past.iter().map(|(range, at)| (range, Some(*at)));
+        let is_read = |(index, _): &(usize, _)| self.deleted.binary_search(index).is_err();
+        let ranges = self.ranges.iter().enumerate().filter(is_read);
+        let ranges = ranges.map(|(_, range)| (range, None)).chain(past);
+        let keys =
+            LazyCell::new(|| owned.iter().map(|range| store.keys_read(range, None)).sum::<usize>());
+        let (mut read, mut repeated) = (0_usize, 0);
+        for (range, at) in ranges.filter(|(range, _)| range.as_single().is_none()) {
+            read += within(range, owned).map(|part| store.keys_read(&part, at)).sum::<usize>();
+            repeated = read.saturating_sub(*keys);
+            if repeated > limits.txn_repeated_keys {
+                break;
+            }
+        }
+        repeated
+    }
+
+    fn read(&mut self, keys: KeyRange) {
+        if !keys.is_empty() {
+            self.ranges.push(keys);
+        }
+    }
+
+    fn add(&mut self, txn: &pb::TxnRequest) {
+        for compare in &txn.compare {
+            self.read(KeyRange::from_request(&compare.key, &compare.range_end));
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Request::RequestRange(range)) => {
+                    let keys = KeyRange::from_request(&range.key, &range.range_end);
+                    match range.revision {
+                        ..=0 => self.read(keys),
+                        _ if keys.is_empty() => {}
+                        at => self.past.push((keys, Revision(at))),
+                    }
+                }
+                Some(Request::RequestPut(put)) => {
+                    self.read(KeyRange::single(&put.key));
+                    if put.lease != 0 {
+                        self.leases.push(LeaseId(put.lease));
+                    }
+                }
+                Some(Request::RequestDeleteRange(delete)) => {
+                    let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+                    if !delete.range_end.is_empty() && !keys.is_empty() {
+                        self.deleted.push(self.ranges.len());
+                    }
+                    self.read(keys);
+                }
+                Some(Request::RequestTxn(nested)) => self.add(nested),
+                None => {}
+            }
+        }
+    }
+}

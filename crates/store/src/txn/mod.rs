@@ -1,0 +1,529 @@
+//! Evaluates transactions with etcd's semantics, including its operation order and errors.
+//!
+//! [`plan`] does everything that can fail before anything is modified. It chooses the branches,
+//! evaluating all compares (nested ones too) against the state before the transaction, and
+//! validates their operations. [`execute`] cannot fail. Both run on a [`State`]: a single shard, or
+//! rows gathered from several.
+
+mod compare;
+pub mod cost;
+mod duplicates;
+mod footprint;
+pub mod gathered;
+pub mod reads;
+mod select;
+
+pub use compare::{Verdict, Verdicts};
+pub use duplicates::has_duplicates;
+pub use footprint::Footprint;
+pub use select::{RowOrder, Selection, row_bytes, shown, version_of};
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use crate::limits::Limits;
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request;
+use pb::response_op::Response;
+
+use crate::mvcc::VersionRef;
+use crate::types::set::KeySet;
+use crate::types::{KeyRange, LeaseId, Revision};
+
+/// Maximum key and value bytes in a transaction's response, which is built in memory in one step.
+/// The API reads larger responses from the history instead.
+pub const ANSWER_BYTES_MAX: usize = 16 << 20;
+
+/// Limit on the values that a transaction preserves with `ignore_value`. They are not in the
+/// request, but are copied into its record. The largest one is exempt, so that any value that could
+/// be written can be preserved.
+const KEPT_BYTES_MAX: usize = 16 << 20;
+
+/// Memory overhead per response row, excluding key and value.
+pub const ROW_BYTES: usize = 128;
+
+/// The data that a transaction reads and modifies.
+pub trait State {
+    fn limits(&self) -> &Limits;
+
+    /// The key's latest version, if it is live.
+    fn get(&self, key: &[u8]) -> Option<VersionRef<'_>>;
+    /// Visits the keys in `range` that are live at `at` (`None` means latest), in order, until
+    /// `visit` returns false.
+    fn scan<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Option<Revision>,
+        visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    );
+    /// The number of live keys in `range`. Called once per range operation, in execution order.
+    fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64;
+    fn has_lease(&self, lease: LeaseId) -> bool;
+    /// The revision of the last compaction.
+    fn compacted(&self) -> Revision;
+    /// The latest revision that a client can have seen.
+    fn current(&self) -> Revision;
+    /// Writes a version as the next sub-revision of `at`.
+    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId);
+    /// Writes a tombstone for each live key in `range`, in key order, and returns how many. Calls
+    /// `at` to get the revision only if there is a key to delete.
+    fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize;
+}
+
+/// Why a transaction or single operation is rejected. It has had no effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Refusal {
+    /// `ignore_value` or `ignore_lease` on an absent key.
+    #[error("key not found")]
+    KeyNotFound,
+    /// A put names a lease that does not exist.
+    #[error("requested lease not found")]
+    LeaseNotFound,
+    /// A read at a revision that was compacted.
+    #[error("required revision has been compacted")]
+    Compacted,
+    /// A read at a revision that does not exist yet.
+    #[error("required revision is a future revision")]
+    FutureRevision,
+    /// The response would exceed [`ANSWER_BYTES_MAX`].
+    #[error("response is too large")]
+    TooLong,
+    /// The transaction reads the same keys too often; see [`Limits::txn_repeated_keys`].
+    #[error("too many operations in txn request")]
+    ReadsTooMuch,
+    /// The values preserved with `ignore_value` are too large for one record.
+    #[error("request is too large")]
+    KeepsTooMuch,
+}
+
+/// The branch taken by a transaction and each nested one, in execution order. True means success.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Plan {
+    path: Vec<bool>,
+}
+
+impl Plan {
+    /// Whether the outermost transaction takes its success branch.
+    #[must_use]
+    pub fn succeeded(&self) -> bool {
+        self.path[0]
+    }
+
+    /// The operations that run, in execution order, with nested transactions flattened.
+    #[must_use]
+    pub fn operations<'a>(&self, txn: &'a pb::TxnRequest) -> Vec<&'a Request> {
+        let mut operations = Vec::new();
+        for_each_operation(txn, &mut self.path.iter(), &mut |operation| {
+            operations.push(operation);
+            Ok(())
+        })
+        .expect("the callback never fails");
+        operations
+    }
+}
+
+/// Chooses the branches and validates their operations. As in etcd, the error is that of the first
+/// invalid operation.
+pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, Refusal> {
+    let plan = choose(txn, &|compare| holds(state, compare));
+    check(state, txn, &plan)?;
+    Ok(plan)
+}
+
+/// Chooses the branches. `holds` evaluates a compare.
+fn choose(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool) -> Plan {
+    let mut path = Vec::new();
+    add_choices(txn, holds, &mut path);
+    Plan { path }
+}
+
+/// Validates the operations on the chosen branches.
+pub fn check(state: &impl State, txn: &pb::TxnRequest, plan: &Plan) -> Result<(), Refusal> {
+    check_operations(state, txn, &plan.path)?;
+    check_answer(state, txn, &plan.path)
+}
+
+#[derive(Debug)]
+pub struct Executed {
+    /// Operations before the first write have revision 0 in their headers until [`fill_headers`]
+    /// sets it.
+    pub response: pb::TxnResponse,
+    /// The transaction's revision, if it wrote anything.
+    pub revision: Option<Revision>,
+}
+
+/// Runs the planned branches. Calls `take` once, before the first write, to allocate the revision.
+pub fn execute(
+    state: &mut impl State,
+    txn: &pb::TxnRequest,
+    plan: &Plan,
+    take: &mut dyn FnMut() -> Revision,
+) -> Executed {
+    let mut run = Run { state, take, revision: None };
+    let response = run.txn(txn, &mut plan.path.iter());
+    Executed { response, revision: run.revision }
+}
+
+/// Sets the header revision of operations before the first write to `begin`, the revision before
+/// the transaction, as etcd does.
+pub fn fill_headers(response: &mut pb::TxnResponse, begin: Revision) {
+    for op in &mut response.responses {
+        let header = match &mut op.response {
+            Some(Response::ResponseRange(range)) => &mut range.header,
+            Some(Response::ResponsePut(put)) => &mut put.header,
+            Some(Response::ResponseDeleteRange(delete)) => &mut delete.header,
+            Some(Response::ResponseTxn(txn)) => {
+                fill_headers(txn, begin);
+                continue;
+            }
+            None => continue,
+        };
+        if let Some(header) = header
+            && header.revision == 0
+        {
+            header.revision = begin.0;
+        }
+    }
+}
+
+fn add_choices(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool, path: &mut Vec<bool>) {
+    let succeeded = txn.compare.iter().all(holds);
+    path.push(succeeded);
+    for op in branch(txn, succeeded) {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            add_choices(nested, holds, path);
+        }
+    }
+}
+
+fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
+    if succeeded { &txn.success } else { &txn.failure }
+}
+
+fn holds(state: &impl State, compare: &pb::Compare) -> bool {
+    let range = KeyRange::from_request(&compare.key, &compare.range_end);
+    let mut verdict = Verdict::default();
+    state.scan(&range, None, &mut |row| verdict.add(compare, &row));
+    verdict.holds(compare)
+}
+
+/// Checks that the put's lease exists, and that its key exists if `ignore_value` or `ignore_lease`
+/// is set.
+pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), Refusal> {
+    let lease = LeaseId(put.lease);
+    if lease.is_some() && !state.has_lease(lease) {
+        return Err(Refusal::LeaseNotFound);
+    }
+    if (put.ignore_value || put.ignore_lease) && state.get(&put.key).is_none() {
+        return Err(Refusal::KeyNotFound);
+    }
+    Ok(())
+}
+
+/// Calls `each` on the chosen branches' operations in execution order, flattening nested
+/// transactions. Stops at the first error.
+fn for_each_operation<'a>(
+    txn: &'a pb::TxnRequest,
+    path: &mut std::slice::Iter<'_, bool>,
+    each: &mut dyn FnMut(&'a Request) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    let succeeded = *path.next().expect("one choice for each transaction");
+    for op in branch(txn, succeeded) {
+        match &op.request {
+            Some(Request::RequestTxn(nested)) => for_each_operation(nested, path, each)?,
+            Some(request) => each(request)?,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Validates all operations against the state before the transaction.
+fn check_operations(
+    state: &impl State,
+    txn: &pb::TxnRequest,
+    path: &[bool],
+) -> Result<(), Refusal> {
+    let mut deleted = KeySet::default();
+    let (mut kept_bytes, mut largest_bytes) = (0, 0);
+    for_each_operation(txn, &mut path.iter(), &mut |request| match request {
+        Request::RequestPut(put) => {
+            check_put(state, put)?;
+            if put.ignore_value {
+                let bytes = state.get(&put.key).map_or(0, |row| row.value.len());
+                (kept_bytes, largest_bytes) = (kept_bytes + bytes, largest_bytes.max(bytes));
+                if kept_bytes - largest_bytes > KEPT_BYTES_MAX {
+                    return Err(Refusal::KeepsTooMuch);
+                }
+            }
+            // As in etcd, the duplicate check ignores a `range_end` of "\0". A put can therefore
+            // follow a delete of its key, which leaves no value or lease to preserve.
+            let keeps = put.ignore_value || put.ignore_lease;
+            if keeps && deleted.contains(&put.key) { Err(Refusal::KeyNotFound) } else { Ok(()) }
+        }
+        Request::RequestDeleteRange(delete) => {
+            deleted.add(KeyRange::from_request(&delete.key, &delete.range_end));
+            Ok(())
+        }
+        Request::RequestRange(range) => check_revision(state, range.revision),
+        Request::RequestTxn(_) => unreachable!("nested transactions are flattened"),
+    })
+}
+
+/// Checks that a transaction can read at `revision`; 0 means latest. As in etcd, a negative
+/// revision counts as compacted here, although it means latest in a standalone range request.
+pub fn check_revision(state: &impl State, revision: i64) -> Result<(), Refusal> {
+    if revision == 0 {
+        Ok(())
+    } else if Revision(revision) > state.current() {
+        Err(Refusal::FutureRevision)
+    } else if Revision(revision) < state.compacted() {
+        Err(Refusal::Compacted)
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks the response size before the response is built.
+fn check_answer(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), Refusal> {
+    let (mut bytes, mut written) = (0, KeySet::default());
+    let mut puts = Puts::default();
+    for_each_operation(txn, &mut path.iter(), &mut |request| {
+        let mut add = |row: VersionRef<'_>| {
+            bytes += row_bytes(&row);
+            bytes <= ANSWER_BYTES_MAX
+        };
+        match request {
+            Request::RequestRange(range) if !range.count_only => {
+                let (keys, at) = read_by(range);
+                let mut selection = Selection::new(range, ANSWER_BYTES_MAX);
+                state.scan(&keys, at, &mut |row| {
+                    at.is_none() && written.contains(row.key) || selection.add(row)
+                });
+                for row in selection.into_answer().0 {
+                    add(row);
+                }
+                if at.is_none() {
+                    bytes += puts.bytes_in(range, &keys, state.limits())?;
+                }
+            }
+            Request::RequestDeleteRange(delete) => {
+                let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+                if delete.prev_kv {
+                    state.scan(&keys, None, &mut |row| written.contains(row.key) || add(row));
+                }
+                written.add(keys);
+            }
+            Request::RequestPut(put) => {
+                let reads = put.prev_kv || put.ignore_value;
+                let before = if reads { state.get(&put.key) } else { None };
+                let kept = before.filter(|_| put.ignore_value);
+                let value_bytes = kept.map_or(put.value.len(), |row| row.value.len());
+                if put.prev_kv && !written.contains(&put.key) {
+                    before.map(add);
+                }
+                written.add(KeyRange::single(&put.key));
+                puts.rows.insert(put.key.clone(), value_bytes);
+            }
+            _ => {}
+        }
+        if bytes > ANSWER_BYTES_MAX { Err(Refusal::TooLong) } else { Ok(()) }
+    })
+}
+
+/// The rows that a transaction writes and can read back. They must count toward the response size,
+/// or a small request could produce a huge response.
+#[derive(Default)]
+struct Puts {
+    /// Value size by key.
+    rows: BTreeMap<Bytes, usize>,
+    /// How many of these rows the ranges have read so far.
+    read: usize,
+}
+
+impl Puts {
+    /// Upper bound on the bytes that these rows add to a range response.
+    fn bytes_in(
+        &mut self,
+        request: &pb::RangeRequest,
+        keys: &KeyRange,
+        limits: &Limits,
+    ) -> Result<usize, Refusal> {
+        if keys.is_empty() {
+            return Ok(0);
+        }
+        let end = keys.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let found = self.rows.range::<[u8], _>((Bound::Included(&keys.start[..]), end));
+        let bytes = |(key, value_bytes): (&Bytes, &usize)| {
+            ROW_BYTES + key.len() + if request.keys_only { 0 } else { *value_bytes }
+        };
+        let mut found: Vec<usize> = found.map(bytes).collect();
+        self.read += found.len();
+        if self.read > limits.txn_repeated_keys {
+            return Err(Refusal::ReadsTooMuch);
+        }
+        found.sort_unstable_by(|a, b| b.cmp(a));
+        let limit = usize::try_from(request.limit).unwrap_or(0);
+        found.truncate(if limit > 0 { limit } else { usize::MAX });
+        Ok(found.into_iter().sum())
+    }
+}
+
+struct Run<'a, S> {
+    state: &'a mut S,
+    take: &'a mut dyn FnMut() -> Revision,
+    revision: Option<Revision>,
+}
+
+impl<S: State> Run<'_, S> {
+    fn txn(
+        &mut self,
+        txn: &pb::TxnRequest,
+        path: &mut std::slice::Iter<'_, bool>,
+    ) -> pb::TxnResponse {
+        let succeeded = *path.next().expect("one choice for each transaction");
+        let responses = branch(txn, succeeded)
+            .iter()
+            .map(|op| {
+                let response = match &op.request {
+                    Some(Request::RequestRange(range)) => {
+                        Some(Response::ResponseRange(self.range(range)))
+                    }
+                    Some(Request::RequestPut(put)) => Some(Response::ResponsePut(self.put(put))),
+                    Some(Request::RequestDeleteRange(delete)) => {
+                        Some(Response::ResponseDeleteRange(self.delete(delete)))
+                    }
+                    Some(Request::RequestTxn(nested)) => {
+                        Some(Response::ResponseTxn(self.txn(nested, path)))
+                    }
+                    None => None,
+                };
+                pb::ResponseOp { response }
+            })
+            .collect();
+        let header = Some(pb::ResponseHeader::default());
+        pb::TxnResponse { header, succeeded, responses }
+    }
+
+    fn header(&self) -> Option<pb::ResponseHeader> {
+        let revision = self.revision.map_or(0, |revision| revision.0);
+        Some(pb::ResponseHeader { revision, ..Default::default() })
+    }
+
+    fn put(&mut self, put: &pb::PutRequest) -> pb::PutResponse {
+        let mut response = pb::PutResponse::default();
+        let mut value = put.value.clone();
+        let mut lease = LeaseId(put.lease);
+        if put.prev_kv || put.ignore_value || put.ignore_lease {
+            let previous = self.state.get(&put.key);
+            if let (Some(row), true) = (&previous, put.ignore_value) {
+                value = row.value.to_vec().into();
+            }
+            if let (Some(row), true) = (&previous, put.ignore_lease) {
+                lease = row.lease;
+            }
+            response.prev_kv = previous.filter(|_| put.prev_kv).map(|row| row.to_kv());
+        }
+        let at = *self.revision.get_or_insert_with(&mut *self.take);
+        self.state.put(at, &put.key, &value, lease);
+        response.header = self.header();
+        response
+    }
+
+    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
+        let range = KeyRange::from_request(&delete.key, &delete.range_end);
+        let mut prev_kvs = Vec::new();
+        if delete.prev_kv {
+            self.state.scan(&range, None, &mut |row| {
+                prev_kvs.push(row.to_kv());
+                true
+            });
+        }
+        let at = &mut || *self.revision.get_or_insert_with(&mut *self.take);
+        let deleted = self.state.delete(at, &range) as i64;
+        pb::DeleteRangeResponse { header: self.header(), deleted, prev_kvs }
+    }
+
+    fn range(&mut self, request: &pb::RangeRequest) -> pb::RangeResponse {
+        let (keys, at) = read_by(request);
+        let mut selection = Selection::new(request, usize::MAX);
+        if !request.count_only {
+            self.state.scan(&keys, at, &mut |row| selection.add(row));
+        }
+        let (rows, more) = selection.into_answer();
+        let kvs = rows.iter().map(|row| row.to_kv()).collect();
+        let count = self.state.count(&keys, at);
+        pb::RangeResponse { header: self.header(), kvs, more, count }
+    }
+}
+
+/// The keys that a range request reads, and its revision (`None` for latest).
+fn read_by(request: &pb::RangeRequest) -> (KeyRange, Option<Revision>) {
+    let keys = KeyRange::from_request(&request.key, &request.range_end);
+    (keys, (request.revision > 0).then_some(Revision(request.revision)))
+}
+
+/// Whether the response is sorted or filtered, rather than simply the first keys in the range.
+#[must_use]
+pub fn is_arranged(request: &pb::RangeRequest) -> bool {
+    is_sorted(request) || is_filtered(request)
+}
+
+/// Whether the request asks for anything other than ascending key order.
+#[must_use]
+pub fn is_sorted(request: &pb::RangeRequest) -> bool {
+    request.sort_order() == SortOrder::Descend || request.sort_target() != SortTarget::Key
+}
+
+/// Whether the request filters rows by revision.
+#[must_use]
+pub fn is_filtered(request: &pb::RangeRequest) -> bool {
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
+}
+
+/// How many keys must be read, in key order, before sorting and applying the limit.
+///
+/// A sorted request reads the whole range. etcd differs if there is a sort target but no order: it
+/// sorts only the first keys, so its limit does not return the first rows in sort order.
+#[must_use]
+pub fn read_max(request: &pb::RangeRequest) -> usize {
+    match usize::try_from(request.limit) {
+        // One extra row determines `more`.
+        Ok(limit @ 1..) if !is_arranged(request) => limit.saturating_add(1),
+        _ => usize::MAX,
+    }
+}
+
+#[must_use]
+pub fn passes(request: &pb::RangeRequest, create: Revision, modified: Revision) -> bool {
+    let within =
+        |at: Revision, min: i64, max: i64| (min == 0 || at.0 >= min) && (max == 0 || at.0 <= max);
+    within(modified, request.min_mod_revision, request.max_mod_revision)
+        && within(create, request.min_create_revision, request.max_create_revision)
+}
+
+/// Sorts the response rows, applies the limit, and strips values for `keys_only`. The rows must be
+/// in key order, and there must be at least [`read_max`] of them unless the range has fewer.
+pub fn arrange(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+    let kvs = &mut response.kvs;
+    kvs.truncate(read_max(request));
+    if is_sorted(request) {
+        select::sort(request, kvs, version_of);
+    }
+    let limit = request.limit.max(0) as usize;
+    if limit > 0 && kvs.len() > limit {
+        kvs.truncate(limit);
+        response.more = true;
+    }
+    if request.keys_only {
+        kvs.iter_mut().for_each(|kv| kv.value.clear());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,152 @@
+//! Selects the rows that a range request returns. Rows are borrowed, so only those in the response
+//! are copied.
+
+use std::cmp::Ordering;
+
+use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::KeyValue;
+use pb::range_request::{SortOrder, SortTarget};
+
+use super::{ROW_BYTES, is_sorted, passes};
+use crate::mvcc::VersionRef;
+use crate::types::{LeaseId, Revision};
+
+/// The rows, among those added so far, that a request may return.
+pub struct Selection<'r, 'a> {
+    request: &'r pb::RangeRequest,
+    rows: Vec<VersionRef<'a>>,
+    /// The limit plus one. The extra row determines `more`.
+    most: usize,
+    /// Whether a later row can displace an earlier one, because the limit applies after sorting.
+    replaces: bool,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl<'r, 'a> Selection<'r, 'a> {
+    /// Creates an empty selection. It may stop early once its rows exceed `bytes_max`.
+    #[must_use]
+    pub fn new(request: &'r pb::RangeRequest, bytes_max: usize) -> Selection<'r, 'a> {
+        let limit = usize::try_from(request.limit).unwrap_or(0);
+        let most = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
+        // This many rows exceed `bytes_max` even if they are empty.
+        let most = most.min(bytes_max / ROW_BYTES + 2);
+        let replaces = limit > 0 && is_sorted(request);
+        Selection { request, rows: Vec::new(), most, replaces, bytes: 0, bytes_max }
+    }
+
+    /// Adds the next row in key order. Returns whether more rows may be needed.
+    pub fn add(&mut self, row: VersionRef<'a>) -> bool {
+        if !passes(self.request, row.create, row.modified) {
+            return true;
+        }
+        self.rows.push(row);
+        if self.replaces {
+            // Sort only occasionally, to amortize the cost.
+            if self.rows.len() / 2 >= self.most {
+                self.cut();
+            }
+            return true;
+        }
+        self.bytes += row_bytes(&shown(self.request, row));
+        self.rows.len() < self.most && self.bytes <= self.bytes_max
+    }
+
+    fn cut(&mut self) {
+        sort(self.request, &mut self.rows, |row| *row);
+        self.rows.truncate(self.most);
+    }
+
+    /// The rows to carry over to a later selection: those of the response, plus one.
+    #[must_use]
+    pub fn into_rows(mut self) -> Vec<VersionRef<'a>> {
+        if self.replaces {
+            self.cut();
+        }
+        self.rows
+    }
+
+    /// The response rows as the client sees them, and whether the limit cut any off.
+    #[must_use]
+    pub fn into_answer(mut self) -> (Vec<VersionRef<'a>>, bool) {
+        if is_sorted(self.request) {
+            sort(self.request, &mut self.rows, |row| *row);
+        }
+        let limit = usize::try_from(self.request.limit).unwrap_or(0);
+        let more = limit > 0 && self.rows.len() > limit;
+        if more {
+            self.rows.truncate(limit);
+        }
+        self.rows.iter_mut().for_each(|row| *row = shown(self.request, *row));
+        (self.rows, more)
+    }
+}
+
+/// Memory needed for a response row.
+#[must_use]
+pub fn row_bytes(row: &VersionRef<'_>) -> usize {
+    ROW_BYTES + row.key.len() + row.value.len()
+}
+
+/// Strips the value if the request is `keys_only`.
+#[must_use]
+pub fn shown<'a>(request: &pb::RangeRequest, row: VersionRef<'a>) -> VersionRef<'a> {
+    if request.keys_only { VersionRef { value: b"", ..row } } else { row }
+}
+
+#[must_use]
+pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
+    VersionRef {
+        key: &kv.key,
+        value: &kv.value,
+        create: Revision(kv.create_revision),
+        modified: Revision(kv.mod_revision),
+        // Unused.
+        sub: 0,
+        version: kv.version,
+        lease: LeaseId(kv.lease),
+    }
+}
+
+/// A request's sort order. Ties are broken by ascending key, even in descending order.
+#[derive(Clone, Copy, Debug)]
+pub struct RowOrder {
+    target: SortTarget,
+    descends: bool,
+}
+
+impl RowOrder {
+    #[must_use]
+    pub fn of(request: &pb::RangeRequest) -> RowOrder {
+        let descends = request.sort_order() == SortOrder::Descend;
+        RowOrder { target: request.sort_target(), descends }
+    }
+
+    #[must_use]
+    pub fn needs_values(self) -> bool {
+        self.target == SortTarget::Value
+    }
+
+    /// A total order: only rows with the same key are equal.
+    #[must_use]
+    pub fn compare(self, a: &VersionRef<'_>, b: &VersionRef<'_>) -> Ordering {
+        let ascending = match self.target {
+            SortTarget::Key => a.key.cmp(b.key),
+            SortTarget::Version => a.version.cmp(&b.version),
+            SortTarget::Create => a.create.cmp(&b.create),
+            SortTarget::Mod => a.modified.cmp(&b.modified),
+            SortTarget::Value => a.value.cmp(b.value),
+        };
+        let by_target = if self.descends { ascending.reverse() } else { ascending };
+        by_target.then_with(|| a.key.cmp(b.key))
+    }
+}
+
+pub(super) fn sort<T>(
+    request: &pb::RangeRequest,
+    rows: &mut [T],
+    version: impl Fn(&T) -> VersionRef<'_>,
+) {
+    let order = RowOrder::of(request);
+    rows.sort_by(|a, b| order.compare(&version(a), &version(b)));
+}

@@ -1,0 +1,338 @@
+//! An interval tree: a map from key ranges to values that can find all ranges containing a key.
+//!
+//! It is an AVL tree ordered by range, in which each node tracks the greatest range end in its
+//! subtree. Clients choose the ranges, so all stated costs are worst-case.
+
+use super::KeyRange;
+
+const NONE: u32 = u32::MAX;
+
+#[derive(Debug)]
+struct Node<V> {
+    range: KeyRange,
+    value: V,
+    left: u32,
+    right: u32,
+    height: u8,
+    /// The node with the greatest range end in this subtree.
+    reach: u32,
+}
+
+/// An interval tree whose nodes live in one vector and refer to each other by index.
+#[derive(Debug)]
+pub struct Intervals<V> {
+    nodes: Vec<Node<V>>,
+    free: Vec<u32>,
+    root: u32,
+}
+
+impl<V> Default for Intervals<V> {
+    fn default() -> Intervals<V> {
+        Intervals { nodes: Vec::new(), free: Vec::new(), root: NONE }
+    }
+}
+
+impl<V: Default> Intervals<V> {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.root == NONE
+    }
+
+    /// Looks up exactly `range`. O(log n).
+    pub fn get_mut(&mut self, range: &KeyRange) -> Option<&mut V> {
+        let at = self.find(range)?;
+        Some(&mut self.nodes[at as usize].value)
+    }
+
+    /// Returns the value for `range`, inserting a default if it is absent. O(log n).
+    pub fn entry(&mut self, range: &KeyRange) -> &mut V {
+        let at = self.find(range).unwrap_or_else(|| {
+            let node = self.add_node(range.clone());
+            self.root = self.insert(self.root, node);
+            node
+        });
+        &mut self.nodes[at as usize].value
+    }
+
+    /// Removes `range` and returns its value. O(log n).
+    pub fn remove(&mut self, range: &KeyRange) -> Option<V> {
+        let at = self.find(range)?;
+        self.root = self.take(self.root, range);
+        let node = &mut self.nodes[at as usize];
+        node.range = KeyRange::all();
+        self.free.push(at);
+        Some(std::mem::take(&mut node.value))
+    }
+
+    /// Visits the values of all ranges that contain `key`, in range order. O(log n · (1 + found)).
+    pub fn holding(&self, key: &[u8], visit: &mut impl FnMut(&V)) {
+        self.visit_containing(self.root, key, visit);
+    }
+
+    /// Visits all ranges that overlap `range`, in order.
+    pub fn overlapping(&self, range: &KeyRange, visit: &mut impl FnMut(&KeyRange, &V)) {
+        self.find_overlapping(range, &mut |other, value| {
+            visit(other, value);
+            None::<()>
+        });
+    }
+
+    /// Calls `probe` on each range that overlaps `range`, in order, until it returns `Some`.
+    pub fn find_overlapping<T>(
+        &self,
+        range: &KeyRange,
+        look: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
+    ) -> Option<T> {
+        self.search_overlapping(self.root, range, look)
+    }
+
+    fn visit_containing(&self, at: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
+        let Some(node) = self.node(at) else { return };
+        if !self.reaches_beyond(node, key) {
+            return;
+        }
+        self.visit_containing(node.left, key, visit);
+        if node.range.start.as_slice() <= key {
+            if node.range.contains(key) {
+                visit(&node.value);
+            }
+            self.visit_containing(node.right, key, visit);
+        }
+    }
+
+    fn search_overlapping<T>(
+        &self,
+        at: u32,
+        range: &KeyRange,
+        look: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
+    ) -> Option<T> {
+        let node = self.node(at).filter(|node| self.reaches_beyond(node, &range.start))?;
+        let found = self.search_overlapping(node.left, range, look);
+        if found.is_some() || range.end.as_ref().is_some_and(|end| node.range.start >= *end) {
+            return found;
+        }
+        let here = node.range.overlaps(range).then(|| look(&node.range, &node.value)).flatten();
+        here.or_else(|| self.search_overlapping(node.right, range, look))
+    }
+
+    /// Whether any range in the subtree ends after `key`.
+    fn reaches_beyond(&self, node: &Node<V>, key: &[u8]) -> bool {
+        let end = &self.nodes[node.reach as usize].range.end;
+        end.as_ref().is_none_or(|end| end.as_slice() > key)
+    }
+
+    fn node(&self, at: u32) -> Option<&Node<V>> {
+        self.nodes.get(at as usize)
+    }
+
+    fn find(&self, range: &KeyRange) -> Option<u32> {
+        let mut at = self.root;
+        while let Some(node) = self.node(at) {
+            at = match range.cmp(&node.range) {
+                std::cmp::Ordering::Less => node.left,
+                std::cmp::Ordering::Equal => return Some(at),
+                std::cmp::Ordering::Greater => node.right,
+            };
+        }
+        None
+    }
+
+    fn add_node(&mut self, range: KeyRange) -> u32 {
+        let fresh =
+            Node { range, value: V::default(), left: NONE, right: NONE, height: 1, reach: NONE };
+        let at = match self.free.pop() {
+            Some(at) => {
+                self.nodes[at as usize] = fresh;
+                at
+            }
+            None => {
+                self.nodes.push(fresh);
+                u32::try_from(self.nodes.len() - 1).expect("fewer ranges than 2^32")
+            }
+        };
+        self.nodes[at as usize].reach = at;
+        at
+    }
+
+    /// Inserts `node` into the subtree at `at`; returns the subtree's new root.
+    fn insert(&mut self, at: u32, node: u32) -> u32 {
+        if at == NONE {
+            return node;
+        }
+        if self.nodes[node as usize].range < self.nodes[at as usize].range {
+            let left = self.insert(self.nodes[at as usize].left, node);
+            self.nodes[at as usize].left = left;
+        } else {
+            let right = self.insert(self.nodes[at as usize].right, node);
+            self.nodes[at as usize].right = right;
+        }
+        self.balanced(at)
+    }
+
+    /// Removes the node of `range` from the subtree at `at`; returns the subtree's new root.
+    fn take(&mut self, at: u32, range: &KeyRange) -> u32 {
+        let Node { left, right, .. } = self.nodes[at as usize];
+        match range.cmp(&self.nodes[at as usize].range) {
+            std::cmp::Ordering::Less => self.nodes[at as usize].left = self.take(left, range),
+            std::cmp::Ordering::Greater => {
+                self.nodes[at as usize].right = self.take(right, range);
+            }
+            std::cmp::Ordering::Equal if right == NONE => return left,
+            std::cmp::Ordering::Equal => {
+                let (first, rest) = self.take_first(right);
+                self.nodes[first as usize].left = left;
+                self.nodes[first as usize].right = rest;
+                return self.balanced(first);
+            }
+        }
+        self.balanced(at)
+    }
+
+    /// Removes the first node of a subtree; returns it, and the subtree's new root.
+    fn take_first(&mut self, at: u32) -> (u32, u32) {
+        let Node { left, right, .. } = self.nodes[at as usize];
+        if left == NONE {
+            return (at, right);
+        }
+        let (first, rest) = self.take_first(left);
+        self.nodes[at as usize].left = rest;
+        (first, self.balanced(at))
+    }
+
+    /// Restores the balance of a subtree whose children differ in height by at most two; returns
+    /// its new root.
+    fn balanced(&mut self, at: u32) -> u32 {
+        let Node { left, right, .. } = self.nodes[at as usize];
+        let (of_left, of_right) = (self.height(left), self.height(right));
+        if of_left > of_right + 1 {
+            let Node { left: outer, right: inner, .. } = self.nodes[left as usize];
+            if self.height(inner) > self.height(outer) {
+                let rotated = self.rotate_left(left);
+                self.nodes[at as usize].left = rotated;
+            }
+            return self.rotate_right(at);
+        }
+        if of_right > of_left + 1 {
+            let Node { left: inner, right: outer, .. } = self.nodes[right as usize];
+            if self.height(inner) > self.height(outer) {
+                let rotated = self.rotate_right(right);
+                self.nodes[at as usize].right = rotated;
+            }
+            return self.rotate_left(at);
+        }
+        self.refresh(at);
+        at
+    }
+
+    fn rotate_left(&mut self, at: u32) -> u32 {
+        let up = self.nodes[at as usize].right;
+        self.nodes[at as usize].right = self.nodes[up as usize].left;
+        self.nodes[up as usize].left = at;
+        self.refresh(at);
+        self.refresh(up);
+        up
+    }
+
+    fn rotate_right(&mut self, at: u32) -> u32 {
+        let up = self.nodes[at as usize].left;
+        self.nodes[at as usize].left = self.nodes[up as usize].right;
+        self.nodes[up as usize].right = at;
+        self.refresh(at);
+        self.refresh(up);
+        up
+    }
+
+    fn refresh(&mut self, at: u32) {
+        let Node { left, right, .. } = self.nodes[at as usize];
+        let mut reach = at;
+        for child in [left, right] {
+            if let Some(child) = self.node(child)
+                && self.ends_after(child.reach, reach)
+            {
+                reach = child.reach;
+            }
+        }
+        let height = 1 + self.height(left).max(self.height(right));
+        let node = &mut self.nodes[at as usize];
+        (node.height, node.reach) = (height, reach);
+    }
+
+    fn height(&self, at: u32) -> u8 {
+        self.node(at).map_or(0, |node| node.height)
+    }
+
+    fn ends_after(&self, a: u32, b: u32) -> bool {
+        match (&self.nodes[a as usize].range.end, &self.nodes[b as usize].range.end) {
+            (_, None) => false,
+            (None, Some(_)) => true,
+            (Some(a), Some(b)) => a > b,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use cored_random::Random;
+
+    use super::*;
+
+    impl Intervals<u64> {
+        /// Checks a subtree's balance and `reach` invariants, and returns its height.
+        fn check(&self, at: u32) -> u8 {
+            let Some(node) = self.node(at) else { return 0 };
+            let (left, right) = (self.check(node.left), self.check(node.right));
+            assert!(left.abs_diff(right) <= 1, "subtree heights {left} and {right}");
+            assert_eq!(node.height, 1 + left.max(right));
+            for child in [node.left, node.right].into_iter().filter_map(|child| self.node(child)) {
+                assert!(!self.ends_after(child.reach, node.reach));
+            }
+            node.height
+        }
+    }
+
+    #[test]
+    fn queries_match_a_linear_scan() {
+        let mut random = Random::new(11);
+        let mut next = |below| random.below(below);
+        let mut map = Intervals::default();
+        let mut model: BTreeMap<KeyRange, u64> = BTreeMap::new();
+        for step in 1..4_000 {
+            let start = vec![next(40) as u8];
+            let end = (next(8) > 0).then(|| vec![start[0] + 1 + next(20) as u8]);
+            let range = KeyRange { start, end };
+            if next(5) < 2 {
+                assert_eq!(map.remove(&range), model.remove(&range));
+            } else {
+                *map.entry(&range) = step;
+                model.insert(range.clone(), step);
+                assert_eq!(map.get_mut(&range), Some(&mut step.clone()));
+            }
+            map.check(map.root);
+            let key = [next(64) as u8, next(2) as u8];
+            let mut found = Vec::new();
+            map.holding(&key, &mut |value| found.push(*value));
+            let expected = model.iter().filter(|(range, _)| range.contains(&key));
+            assert_eq!(found, expected.map(|(_, value)| *value).collect::<Vec<_>>());
+
+            let mut found = Vec::new();
+            map.overlapping(&range, &mut |range, _| found.push(range.clone()));
+            let expected = model.keys().filter(|other| other.overlaps(&range));
+            assert_eq!(found, expected.cloned().collect::<Vec<_>>());
+        }
+        let ranges: Vec<KeyRange> = model.into_keys().collect();
+        ranges.iter().for_each(|range| assert!(map.remove(range).is_some()));
+        assert!(map.is_empty());
+    }
+
+    #[test]
+    fn ascending_inserts_keep_the_tree_balanced() {
+        let mut map = Intervals::<u64>::default();
+        for n in 0..10_000_u32 {
+            let start = n.to_be_bytes().to_vec();
+            map.entry(&KeyRange { end: Some([&start[..], &[0xff]].concat()), start });
+        }
+        assert!(map.check(map.root) <= 16, "1.44 · log2 of 10,000 is 19, sorted input gives 14");
+    }
+}

@@ -1,0 +1,230 @@
+//! Basic types shared by all modules: revisions, key ranges, and lease, lane and core IDs.
+
+pub mod intervals;
+pub mod set;
+
+use std::fmt;
+
+/// A position in the global order of writes. A new store is at revision 1, and the first write
+/// gets 2. Stamps, which place control records in that order, use this type too.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Revision(pub i64);
+
+impl Revision {
+    /// Lower than any version's revision.
+    pub const ZERO: Revision = Revision(0);
+    /// The compaction revision before the first compaction. As in etcd it is -1, so that a new
+    /// store can be compacted at 0.
+    pub const NEVER: Revision = Revision(-1);
+    /// The revision of an empty store, as in etcd.
+    pub const FIRST: Revision = Revision(1);
+    pub const MAX: Revision = Revision(i64::MAX);
+
+    #[must_use]
+    pub fn next(self) -> Revision {
+        Revision(self.0 + 1)
+    }
+
+    #[must_use]
+    pub fn prev(self) -> Revision {
+        Revision(self.0 - 1)
+    }
+}
+
+impl fmt::Debug for Revision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "r{}", self.0)
+    }
+}
+
+impl fmt::Display for Revision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A lease ID; 0 means no lease.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+pub struct LeaseId(pub i64);
+
+impl LeaseId {
+    pub const NONE: LeaseId = LeaseId(0);
+
+    /// Whether this is not [`LeaseId::NONE`].
+    #[must_use]
+    pub fn is_some(self) -> bool {
+        self.0 != 0
+    }
+}
+
+/// Identifies a Raft group and its shard on this member.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct LaneId(pub u16);
+
+/// Identifies one of this member's per-core executors.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct CoreId(pub u16);
+
+/// The half-open key range `[start, end)`.
+///
+/// A single key `k` is represented as `[k, k + "\0")`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct KeyRange {
+    pub start: Vec<u8>,
+    /// `None` if unbounded.
+    pub end: Option<Vec<u8>>,
+}
+
+impl KeyRange {
+    #[must_use]
+    pub fn all() -> KeyRange {
+        KeyRange { start: Vec::new(), end: None }
+    }
+
+    #[must_use]
+    pub fn single(key: &[u8]) -> KeyRange {
+        let mut end = Vec::with_capacity(key.len() + 1);
+        end.extend_from_slice(key);
+        end.push(0);
+        KeyRange { start: key.to_vec(), end: Some(end) }
+    }
+
+    /// Converts an etcd request's range. An empty `range_end` means the single key, and `\0` means
+    /// all keys from `key` on. An inverted range is valid and empty.
+    #[must_use]
+    pub fn from_request(key: &[u8], range_end: &[u8]) -> KeyRange {
+        match range_end {
+            [] => KeyRange::single(key),
+            // "\0" is the smallest valid key, so this range covers all keys.
+            [0] if key == [0] => KeyRange::all(),
+            [0] => KeyRange { start: key.to_vec(), end: None },
+            end => KeyRange { start: key.to_vec(), end: Some(end.to_vec()) },
+        }
+    }
+
+    /// Returns the key if this is a single-key range.
+    #[must_use]
+    pub fn as_single(&self) -> Option<&[u8]> {
+        match &self.end {
+            Some(end)
+                if end.len() == self.start.len() + 1
+                    && end.last() == Some(&0)
+                    && end.starts_with(&self.start) =>
+            {
+                Some(&self.start)
+            }
+            _ => None,
+        }
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        key >= self.start.as_slice() && self.end.as_ref().is_none_or(|end| key < end.as_slice())
+    }
+
+    #[must_use]
+    pub fn overlaps(&self, other: &KeyRange) -> bool {
+        !self.is_empty()
+            && !other.is_empty()
+            && self.end.as_ref().is_none_or(|end| other.start < *end)
+            && other.end.as_ref().is_none_or(|end| self.start < *end)
+    }
+
+    /// Whether `other` is a subset of this range.
+    #[must_use]
+    pub fn covers(&self, other: &KeyRange) -> bool {
+        other.is_empty()
+            || (self.start <= other.start
+                && match (&self.end, &other.end) {
+                    (None, _) => true,
+                    (Some(_), None) => false,
+                    (Some(mine), Some(theirs)) => theirs <= mine,
+                })
+    }
+
+    /// Returns `None` if the intersection is empty.
+    #[must_use]
+    pub fn intersect(&self, other: &KeyRange) -> Option<KeyRange> {
+        let start = self.start.clone().max(other.start.clone());
+        let end = match (&self.end, &other.end) {
+            (None, end) | (end, None) => end.clone(),
+            (Some(a), Some(b)) => Some(a.min(b).clone()),
+        };
+        let range = KeyRange { start, end };
+        (!range.is_empty()).then_some(range)
+    }
+}
+
+/// The `range_end` that selects all keys starting with `prefix`.
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
+    let Some(last) = kept else { return vec![0] };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end
+}
+
+/// Displays a key quoted and escaped, and truncated if it is long.
+#[derive(Clone, Copy, Debug)]
+pub struct ShownKey<'a>(pub &'a [u8]);
+
+impl fmt::Display for ShownKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const BYTES_MAX: usize = 48;
+        match self.0.get(..BYTES_MAX) {
+            Some(beginning) if self.0.len() > BYTES_MAX => {
+                write!(f, "\"{}…\" ({} bytes)", beginning.escape_ascii(), self.0.len())
+            }
+            _ => write!(f, "\"{}\"", self.0.escape_ascii()),
+        }
+    }
+}
+
+/// How much history automatic compaction keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    Period {
+        /// Never 0.
+        ms: u64,
+    },
+    /// Always positive.
+    Revisions(i64),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_key_is_truncated_for_display() {
+        assert_eq!(ShownKey(b"a\"\xff").to_string(), r#""a\"\xff""#);
+        let shown = format!("\"{}…\" (100 bytes)", "x".repeat(48));
+        assert_eq!(ShownKey(&[b'x'; 100]).to_string(), shown);
+    }
+
+    #[test]
+    fn requests_become_ranges_as_in_etcd() {
+        assert_eq!(KeyRange::from_request(b"a", b"").as_single(), Some(&b"a"[..]));
+        assert_eq!(KeyRange::from_request(b"\0", b"\0"), KeyRange::all());
+        assert!(KeyRange::from_request(b"a", b"\0").contains(b"zzz"));
+        assert!(!KeyRange::from_request(b"b", b"\0").contains(b"a"));
+        assert!(KeyRange::from_request(b"b", b"a").is_empty());
+    }
+
+    #[test]
+    fn ranges_overlap_only_if_they_share_a_key() {
+        let ab = KeyRange { start: b"a".to_vec(), end: Some(b"b".to_vec()) };
+        let bc = KeyRange { start: b"b".to_vec(), end: Some(b"c".to_vec()) };
+        assert!(!ab.overlaps(&bc));
+        assert!(KeyRange::all().overlaps(&ab));
+        assert!(KeyRange::all().covers(&ab) && !ab.covers(&KeyRange::all()));
+        assert_eq!(KeyRange::all().intersect(&bc), Some(bc.clone()));
+        assert_eq!(ab.intersect(&bc), None);
+    }
+}

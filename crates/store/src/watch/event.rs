@@ -1,0 +1,200 @@
+//! A watch event. It is encoded once, and the bytes are copied into each watcher's response.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::encoding::{encode_varint, encoded_len_varint};
+
+use crate::mvcc::{Position, VersionRef};
+use crate::types::Revision;
+
+/// `WatchResponse.events`: field 11, length-delimited.
+const EVENTS_TAG: u8 = 11 << 3 | 2;
+/// `Event.type` (field 1, varint) with the value `DELETE`.
+const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
+/// `Event.kv` and `Event.prev_kv`: fields 2 and 3, length-delimited.
+const KV_TAG: u8 = 2 << 3 | 2;
+const PREV_KV_TAG: u8 = 3 << 3 | 2;
+
+/// A change to one key. Cheap to clone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Event {
+    pub revision: Revision,
+    /// The sub-revision.
+    pub sub: u32,
+    pub delete: bool,
+    /// Whether a requested `prev_kv` may be missing because a checkpoint block is corrupt.
+    pub lacks_previous: bool,
+    /// An encoded `mvccpb.Event`. The first `plain_bytes` hold the type and `kv`, and the rest
+    /// holds `prev_kv`, if any. The event without `prev_kv` is therefore a prefix.
+    body: Bytes,
+    plain_bytes: u32,
+}
+
+impl Event {
+    /// A put. `before` is the live version that it replaced, if any watcher needs it.
+    #[must_use]
+    pub fn put(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
+        // As in etcd, there is no `prev_kv` if a transaction deletes a key and puts it again.
+        let before = before.filter(|_| version.create < version.modified);
+        Event::new(version, false, before)
+    }
+
+    /// A deletion. `before` is the key's last live version, if any watcher needs it.
+    #[must_use]
+    pub fn delete(
+        key: &[u8],
+        revision: Revision,
+        sub: u32,
+        before: Option<&VersionRef<'_>>,
+    ) -> Event {
+        // In etcd's delete event, `kv` has only the key and the mod revision.
+        let tombstone = VersionRef {
+            key,
+            value: b"",
+            create: Revision::ZERO,
+            modified: revision,
+            sub,
+            version: 0,
+            lease: crate::types::LeaseId::NONE,
+        };
+        Event::new(&tombstone, true, before)
+    }
+
+    /// Stands in for a large revision's events, which watchers read from the history (R16). It
+    /// sorts after all of them and is never sent to a client.
+    #[must_use]
+    pub fn placeholder(revision: Revision) -> Event {
+        let (sub, body) = (u32::MAX, Bytes::new());
+        Event { revision, sub, delete: false, lacks_previous: false, body, plain_bytes: 0 }
+    }
+
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        self.sub == u32::MAX
+    }
+
+    fn new(version: &VersionRef<'_>, delete: bool, before: Option<&VersionRef<'_>>) -> Event {
+        let type_bytes = if delete { TYPE_DELETE.len() } else { 0 };
+        let kv_bytes = version.kv_len();
+        let plain_bytes = type_bytes + field_len(kv_bytes);
+        let before_bytes = before.map(VersionRef::kv_len);
+        let mut body = BytesMut::with_capacity(plain_bytes + before_bytes.map_or(0, field_len));
+        if delete {
+            body.put_slice(&TYPE_DELETE);
+        }
+        version.put_field(KV_TAG, kv_bytes, &mut body);
+        if let (Some(before), Some(bytes)) = (before, before_bytes) {
+            before.put_field(PREV_KV_TAG, bytes, &mut body);
+        }
+        Event {
+            revision: version.modified,
+            sub: version.sub,
+            delete,
+            lacks_previous: false,
+            body: body.freeze(),
+            plain_bytes: u32::try_from(plain_bytes).expect("keys and values are bounded"),
+        }
+    }
+
+    #[must_use]
+    pub fn position(&self) -> Position {
+        (self.revision, self.sub)
+    }
+
+    /// Approximate memory usage.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.body.len() + size_of::<Event>()
+    }
+
+    /// Whether the event has a `prev_kv`.
+    #[must_use]
+    pub fn has_previous(&self) -> bool {
+        self.body.len() > self.plain_bytes as usize
+    }
+
+    /// The event's encoded length as a `WatchResponse` field.
+    #[must_use]
+    pub fn field_len(&self, previous: bool) -> usize {
+        field_len(self.part(previous).len())
+    }
+
+    /// Writes the event as a `WatchResponse` field, including any `prev_kv` if `previous` is set.
+    /// `out` must have room for [`Event::field_len`] bytes.
+    #[inline]
+    pub fn put_field(&self, out: &mut BytesMut, previous: bool) {
+        let part = self.part(previous);
+        out.put_u8(EVENTS_TAG);
+        encode_varint(part.len() as u64, out);
+        out.put_slice(part);
+    }
+
+    fn part(&self, previous: bool) -> &[u8] {
+        if previous { &self.body } else { &self.body[..self.plain_bytes as usize] }
+    }
+}
+
+/// The encoded length of a length-delimited field with a one-byte tag.
+fn field_len(bytes: usize) -> usize {
+    1 + encoded_len_varint(bytes as u64) + bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::{etcdserverpb as pb, mvccpb};
+    use prost::Message as _;
+
+    use super::*;
+    use crate::types::LeaseId;
+
+    fn version<'a>(value: &'a [u8], modified: i64, count: i64, lease: i64) -> VersionRef<'a> {
+        VersionRef {
+            key: b"key",
+            value,
+            create: Revision(modified - count + 1),
+            modified: Revision(modified),
+            sub: 3,
+            version: count,
+            lease: LeaseId(lease),
+        }
+    }
+
+    fn decoded(event: &Event, previous: bool) -> mvccpb::Event {
+        let mut bytes = BytesMut::new();
+        event.put_field(&mut bytes, previous);
+        assert_eq!(bytes.len(), event.field_len(previous));
+        pb::WatchResponse::decode(bytes.freeze()).expect("well-formed").events.remove(0)
+    }
+
+    #[test]
+    fn a_put_decodes_with_prost() {
+        let long = vec![7; 300];
+        let (now, before) = (version(&long, 1 << 40, 2, -1), version(b"", 9, 1, 0));
+        let event = Event::put(&now, Some(&before));
+        assert_eq!(event.position(), (Revision(1 << 40), 3));
+
+        let seen = decoded(&event, true);
+        let kv = seen.kv.expect("kv is set");
+        assert_eq!((kv.key.as_ref(), kv.value.len(), kv.lease), (&b"key"[..], 300, -1));
+        assert_eq!((kv.create_revision, kv.mod_revision), ((1 << 40) - 1, 1 << 40));
+        assert_eq!(kv.version, 2);
+        let prev = seen.prev_kv.expect("requested");
+        assert_eq!((prev.mod_revision, prev.version, prev.value.len()), (9, 1, 0));
+        assert_eq!(decoded(&event, false).prev_kv, None, "not requested");
+        assert!(!Event::put(&now, None).has_previous());
+        assert!(!Event::put(&version(b"new", 10, 1, 0), Some(&before)).has_previous());
+    }
+
+    #[test]
+    fn a_delete_has_only_the_key_and_mod_revision() {
+        let event = Event::delete(b"key", Revision(7), 1, Some(&version(b"old", 6, 1, 0)));
+        let expected = mvccpb::KeyValue {
+            key: b"key".to_vec().into(),
+            mod_revision: 7,
+            ..mvccpb::KeyValue::default()
+        };
+        let seen = decoded(&event, true);
+        assert_eq!(seen.r#type, 1);
+        assert_eq!(seen.kv, Some(expected));
+        assert_eq!(seen.prev_kv.map(|kv| kv.mod_revision), Some(6));
+    }
+}

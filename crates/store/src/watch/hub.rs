@@ -1,0 +1,510 @@
+//! Serves the watch streams of one core's clients.
+//!
+//! The hub sends each watcher every event exactly once, in revision order and in whole revisions,
+//! and never anything above the watermark. A slow client does not delay others: its watchers catch
+//! up from the history later (R11).
+//!
+//! A watcher reads [history](Action::History) in bounded chunks until it is near the watermark,
+//! then [registers](Action::Register) with the shards and becomes live. If its client has too many
+//! unread bytes, it is [unregistered](Action::Unregister) and resumes from the history after its
+//! last event. The engine executes the hub's [actions](Action).
+
+mod assembly;
+mod catch_up;
+mod pins;
+mod release;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use pb::watch_create_request::FilterType;
+use pb::watch_request::RequestUnion;
+
+use super::response::{Head, ResponseMemory};
+use super::shares::Shares;
+use super::slots::NumberedSlots;
+use super::watcher::{Phase, Stream, WatchOptions, Watcher};
+use super::{Matched, StreamId, WatchInput, WatcherId};
+use crate::auth::Principal;
+use crate::mvcc::Position;
+use crate::types::{CoreId, KeyRange, Revision};
+use assembly::Assembly;
+use pins::{HistoryPins, Pin};
+
+/// The watch ID of responses that address no watcher, or all of a stream's watchers.
+const NOBODY: i64 = -1;
+
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const TOO_MANY: &str = "etcdserver: too many requests";
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+
+/// Limit on a stream's inputs that are deferred because of backpressure. They arrive a few at a
+/// time.
+const DEFERRED_MAX: usize = 200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HubConfig {
+    /// For response headers.
+    pub cluster_id: u64,
+    /// For response headers.
+    pub member_id: u64,
+    /// `--max-request-bytes`. Fragments are smaller than this plus 512 KiB.
+    pub max_request_bytes: usize,
+    /// `--watch-progress-notify-interval`. Each stream adds up to 10% jitter.
+    pub progress_notify_ms: u64,
+    /// A stream's watchers stall when it has more unread bytes than this.
+    pub waiting_bytes_max: usize,
+    /// This core's memory budget for responses, shared by its clients.
+    pub responses_bytes_max: usize,
+    /// Approximate size of one history read.
+    pub history_bytes: usize,
+    /// Maximum number of watchers on this core. Each takes about a kilobyte.
+    pub watchers_max: usize,
+}
+
+impl Default for HubConfig {
+    fn default() -> HubConfig {
+        HubConfig {
+            cluster_id: 0,
+            member_id: 0,
+            max_request_bytes: 3 << 19,
+            progress_notify_ms: 600_000,
+            waiting_bytes_max: 8 << 20,
+            responses_bytes_max: 128 << 20,
+            history_bytes: 512 << 10,
+            watchers_max: 1 << 20,
+        }
+    }
+}
+
+/// The current time and revisions, passed to each hub call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Now {
+    /// For [`Hub::advance`], the watermark as loaded before this core's queues were drained. For
+    /// [`Hub::input`], the latest watermark.
+    pub watermark: Revision,
+    /// The revision of the last compaction.
+    pub compacted: Revision,
+    /// Monotonic time.
+    pub now_ms: u64,
+}
+
+/// A request from the hub to the engine. Each `Register` and `History` must get exactly one reply.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Action {
+    /// Register `watcher` with every shard that owns part of `range`, so that they send it all
+    /// future events. The shards also return their existing events starting at `from`, including
+    /// those above the watermark. Reply with [`Hub::registered`], [`Hub::too_far`],
+    /// [`Hub::compacted`] or [`Hub::unreadable`].
+    Register {
+        watcher: WatcherId,
+        range: KeyRange,
+        from: Revision,
+        prev_kv: bool,
+        /// Allows reading the history from this revision on, even if it is compacted.
+        pin: Option<Pin>,
+    },
+    /// Remove `watcher` from all shards.
+    Unregister { watcher: WatcherId },
+    /// Read up to about `max_bytes` of history, from `from` up to the watermark. Reply with
+    /// [`Hub::history`], [`Hub::compacted`] or [`Hub::unreadable`].
+    History {
+        watcher: WatcherId,
+        range: KeyRange,
+        from: Position,
+        prev_kv: bool,
+        max_bytes: usize,
+        /// As for [`Action::Register`].
+        pin: Option<Pin>,
+    },
+    /// Send an encoded `WatchResponse`. [`WatchInput::Sent`] must report its length once it is
+    /// sent.
+    Send { stream: StreamId, bytes: Bytes },
+}
+
+/// Hub statistics, for metrics and tests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    pub streams: usize,
+    pub watchers: usize,
+    /// Watchers that are not live yet.
+    pub slow: usize,
+    /// Events waiting for the watermark.
+    pub pending: usize,
+}
+
+/// The watch streams of one core.
+#[derive(Debug)]
+pub struct Hub {
+    core: CoreId,
+    config: HubConfig,
+    memory: ResponseMemory,
+    term: u64,
+    /// The watermark of the last [`Hub::advance`]. All events up to it have been released.
+    w: Revision,
+    compacted: Revision,
+    streams: BTreeMap<StreamId, Stream>,
+    watchers: NumberedSlots<Watcher>,
+    /// Events above the watermark, for live and registering watchers. Bounded by the number of
+    /// writes in flight.
+    pending: BTreeMap<Position, Matched>,
+    /// Holds the watchers in phase `Queued`.
+    shares: Shares,
+    /// Watcher numbers of the in-flight reads that may return a lot of data.
+    reads: BTreeSet<u64>,
+    /// The large revision currently being read for a watcher.
+    assembly: Option<Assembly>,
+    /// `Queued` watchers that reached a large revision while another was being read.
+    awaiting_assembly: VecDeque<u64>,
+    pins: HistoryPins,
+    /// Watchers in phase `Compacted`.
+    awaiting_compaction: Vec<u64>,
+    /// Watchers in phase `Ahead`, each with the watermark that it awaits.
+    awaiting_watermark: Vec<(Revision, u64)>,
+    /// Streams with an outstanding progress request.
+    asking: BTreeSet<StreamId>,
+    /// When to check those requests next.
+    look_due_ms: u64,
+    /// The lowest watermark at which one of them can be served.
+    progress_at: Option<Revision>,
+    /// When each stream's next progress notifications are due.
+    progress_due: BTreeSet<(u64, StreamId)>,
+    sent_events: u64,
+}
+
+impl Hub {
+    #[must_use]
+    pub fn new(core: CoreId, config: HubConfig) -> Hub {
+        let memory = ResponseMemory::default();
+        Hub {
+            core,
+            config,
+            shares: Shares::new(config.responses_bytes_max, config.watchers_max, memory.clone()),
+            memory,
+            term: 0,
+            w: Revision::ZERO,
+            compacted: Revision::ZERO,
+            streams: BTreeMap::new(),
+            watchers: NumberedSlots::default(),
+            pending: BTreeMap::new(),
+            reads: BTreeSet::new(),
+            assembly: None,
+            pins: HistoryPins::default(),
+            awaiting_assembly: VecDeque::new(),
+            awaiting_compaction: Vec::new(),
+            awaiting_watermark: Vec::new(),
+            asking: BTreeSet::new(),
+            look_due_ms: 0,
+            progress_at: None,
+            progress_due: BTreeSet::new(),
+            sent_events: 0,
+        }
+    }
+
+    /// Sets the Raft term for response headers.
+    pub fn set_term(&mut self, term: u64) {
+        self.term = term;
+    }
+
+    /// Keeps the history from `pin` on readable for live watchers of the large revision that
+    /// follows it. The caller must also add that revision's placeholder.
+    pub fn pin(&mut self, pin: Pin) {
+        self.pins.add(pin);
+    }
+
+    pub fn input(&mut self, id: StreamId, input: WatchInput, now: Now, out: &mut Vec<Action>) {
+        let is_request =
+            !matches!(input, WatchInput::Open { .. } | WatchInput::Sent { .. } | WatchInput::Close);
+        if is_request
+            && let Some(stream) = self.streams.get_mut(&id)
+            // Apply backpressure: further responses would use unbounded memory.
+            && (stream.waiting_bytes > 2 * self.config.waiting_bytes_max || !stream.later.is_empty())
+        {
+            if stream.later.len() < DEFERRED_MAX {
+                stream.later.push_back(input);
+            }
+            return;
+        }
+        match input {
+            WatchInput::Open { client } => self.open(id, client, now.now_ms),
+            WatchInput::Identified(principal) => {
+                if let Some(stream) = self.streams.get_mut(&id) {
+                    stream.by = Some(principal);
+                }
+            }
+            WatchInput::Request(request) => self.request(id, request, now, out),
+            WatchInput::Refused(reason) => self.refuse(id, reason, now.watermark, out),
+            WatchInput::Sent { bytes } => self.sent(id, bytes, now, out),
+            WatchInput::Close => self.close(id, out),
+        }
+    }
+
+    /// O(watchers).
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        Counts {
+            streams: self.streams.len(),
+            watchers: self.watchers.len(),
+            slow: self.watchers.iter().filter(|watcher| watcher.is_slow()).count(),
+            pending: self.pending.len(),
+        }
+    }
+
+    /// Total events sent, counted once per recipient watcher.
+    #[must_use]
+    pub fn sent_events(&self) -> u64 {
+        self.sent_events
+    }
+
+    fn open(&mut self, id: StreamId, client: u64, now_ms: u64) {
+        let progress_due_ms = now_ms + self.progress_period_ms(id);
+        self.progress_due.insert((progress_due_ms, id));
+        let unread = self.shares.open(client);
+        self.streams.insert(id, Stream { progress_due_ms, unread, ..Stream::default() });
+    }
+
+    fn close(&mut self, id: StreamId, out: &mut Vec<Action>) {
+        let Some(mut stream) = self.streams.remove(&id) else { return };
+        self.asking.remove(&id);
+        self.progress_due.remove(&(stream.progress_due_ms, id));
+        stream.received(stream.waiting_bytes);
+        for &index in stream.watchers.values() {
+            stream.unread.remove_watcher(&self.watchers.at(index).range);
+        }
+        self.shares.close(stream.unread);
+        for index in stream.watchers.into_values() {
+            self.forget(index, out);
+        }
+        self.start_reads(out);
+    }
+
+    fn request(
+        &mut self,
+        id: StreamId,
+        request: pb::WatchRequest,
+        now: Now,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(stream) = self.streams.get(&id) else { return };
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(id, &create, now, out),
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                self.cancel(id, cancel.watch_id, now.watermark, out);
+            }
+            // As in etcd, a stream without watchers gets no response.
+            Some(RequestUnion::ProgressRequest(_)) if !stream.watchers.is_empty() => {
+                self.asking.insert(id);
+            }
+            _ => {}
+        }
+    }
+
+    fn create(
+        &mut self,
+        stream_id: StreamId,
+        request: &pb::WatchCreateRequest,
+        now: Now,
+        out: &mut Vec<Action>,
+    ) {
+        // An empty key means the lowest possible key.
+        let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
+        let range = KeyRange::from_request(key, &request.range_end);
+        let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
+        let refusal = if request.start_revision < 0 {
+            Some(COMPACTED)
+        } else if range.is_empty() {
+            Some(EMPTY_RANGE)
+        } else if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
+            Some(DUPLICATE_ID)
+        } else if !stream.unread.add_watcher(&range) {
+            Some(TOO_MANY)
+        } else {
+            None
+        };
+        if let Some(reason) = refusal {
+            return self.refuse(stream_id, reason.to_owned(), now.watermark, out);
+        }
+        let watch_id = match request.watch_id {
+            0 => pick_id(stream),
+            own => own,
+        };
+        let next = match request.start_revision {
+            0 => now.watermark.next(),
+            start => Revision(start),
+        };
+        let filters = |kind: FilterType| request.filters.contains(&(kind as i32));
+        let index = self.watchers.insert(Watcher {
+            stream: stream_id,
+            id: watch_id,
+            range,
+            wants: WatchOptions {
+                puts: !filters(FilterType::Noput),
+                deletes: !filters(FilterType::Nodelete),
+                previous: request.prev_kv,
+                fragments: request.fragment,
+                progress: request.progress_notify,
+            },
+            start: Revision(request.start_revision),
+            next,
+            phase: Phase::Queued,
+            quiet: true,
+            batch: Vec::new(),
+        });
+        stream.watchers.insert(watch_id, index);
+        let created = pb::WatchResponse { watch_id, created: true, ..pb::WatchResponse::default() };
+        self.send_control(stream_id, now.watermark, &created, out);
+        self.note_compaction(now.compacted, out);
+        if next > now.watermark {
+            self.register(index, false, out);
+        } else {
+            self.queue(index, out);
+        }
+    }
+
+    /// Whether this stream has requests deferred by backpressure.
+    #[must_use]
+    pub fn has_later(&self, id: StreamId) -> bool {
+        self.streams.get(&id).is_some_and(|stream| !stream.later.is_empty())
+    }
+
+    fn refuse(&mut self, id: StreamId, reason: String, w: Revision, out: &mut Vec<Action>) {
+        if self.streams.contains_key(&id) {
+            let refused = pb::WatchResponse {
+                watch_id: NOBODY,
+                created: true,
+                canceled: true,
+                cancel_reason: reason,
+                ..pb::WatchResponse::default()
+            };
+            self.send_control(id, w, &refused, out);
+        }
+    }
+
+    /// Cancels every watcher whose user and key range the predicate rejects.
+    pub fn cancel_forbidden(
+        &mut self,
+        may_go_on: impl Fn(Option<&Principal>, &KeyRange) -> bool,
+        reason: &str,
+        out: &mut Vec<Action>,
+    ) {
+        let mut forbidden = Vec::new();
+        for stream in self.streams.values() {
+            let is_forbidden = |index: &usize| {
+                let Watcher { range, phase, .. } = self.watchers.get(*index);
+                // The client already knows that this watcher is canceled.
+                !matches!(phase, Phase::Ended) && !may_go_on(stream.by.as_ref(), range)
+            };
+            forbidden.extend(stream.watchers.values().copied().filter(is_forbidden));
+        }
+        for index in forbidden {
+            let cancel_reason = reason.to_owned();
+            let canceled = pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() };
+            self.send_end(index, canceled, out);
+            self.drop_watcher(index, out);
+        }
+    }
+
+    /// The auth revision at which the stream's client last authenticated.
+    #[must_use]
+    pub fn identified_at(&self, id: StreamId) -> Option<u64> {
+        self.streams.get(&id)?.by.as_ref().map(|by| by.revision)
+    }
+
+    fn cancel(&mut self, id: StreamId, watch_id: i64, w: Revision, out: &mut Vec<Action>) {
+        let stream = self.streams.get(&id).expect("checked by the caller");
+        let Some(&index) = stream.watchers.get(&watch_id) else { return };
+        self.drop_watcher(index, out);
+        let canceled =
+            pb::WatchResponse { watch_id, canceled: true, ..pb::WatchResponse::default() };
+        self.send_control(id, w, &canceled, out);
+    }
+
+    /// Removes a watcher from its stream and from the hub.
+    fn drop_watcher(&mut self, index: usize, out: &mut Vec<Action>) {
+        let Watcher { stream, id, range, .. } = self.watchers.at(index);
+        let stream = self.streams.get_mut(stream).expect("a watcher's stream is open");
+        stream.watchers.remove(id);
+        stream.unread.remove_watcher(range);
+        stream.stalled.remove(&index);
+        self.forget(index, out);
+    }
+
+    fn forget(&mut self, index: usize, out: &mut Vec<Action>) {
+        let number = self.watchers.number(index);
+        let watcher = self.watchers.remove(index);
+        self.pins.release(index);
+        // A registering watcher is unregistered later by `registered`, because some shards may not
+        // have added it yet.
+        if matches!(watcher.phase, Phase::Live) {
+            out.push(Action::Unregister { watcher: self.name(number) });
+        }
+    }
+
+    fn sent(&mut self, id: StreamId, bytes: usize, now: Now, out: &mut Vec<Action>) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.received(bytes);
+        if stream.waiting_bytes <= self.config.waiting_bytes_max / 2 {
+            for index in std::mem::take(&mut stream.stalled) {
+                self.queue(index, out);
+            }
+            let later = self.streams.get_mut(&id).map(|stream| std::mem::take(&mut stream.later));
+            for input in later.into_iter().flatten() {
+                self.input(id, input, now, out);
+            }
+        }
+        self.start_reads(out);
+    }
+
+    fn send_control(
+        &mut self,
+        stream: StreamId,
+        revision: Revision,
+        response: &pb::WatchResponse,
+        out: &mut Vec<Action>,
+    ) {
+        let bytes = self.head(revision).control(response);
+        send(&mut self.streams, stream, bytes, out);
+    }
+
+    fn head(&self, revision: Revision) -> Head {
+        let HubConfig { cluster_id, member_id, .. } = self.config;
+        Head::new(cluster_id, member_id, self.term, revision, &self.memory)
+    }
+
+    fn name(&self, number: u64) -> WatcherId {
+        WatcherId { core: self.core, number }
+    }
+
+    /// A stream's progress notification interval. Up to 10% jitter keeps streams from being due at
+    /// the same time.
+    fn progress_period_ms(&self, id: StreamId) -> u64 {
+        let interval_ms = self.config.progress_notify_ms.max(100);
+        let spread = id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
+        interval_ms + spread % (interval_ms / 10 + 1)
+    }
+}
+
+/// Allocates the stream's next free watch ID, counting from 0.
+fn pick_id(stream: &mut Stream) -> i64 {
+    while stream.watchers.contains_key(&stream.next_id) {
+        stream.next_id += 1;
+    }
+    stream.next_id += 1;
+    stream.next_id - 1
+}
+
+fn send(
+    streams: &mut BTreeMap<StreamId, Stream>,
+    id: StreamId,
+    bytes: Bytes,
+    out: &mut Vec<Action>,
+) {
+    let stream = streams.get_mut(&id).expect("a watcher's stream is open");
+    stream.add(bytes.len());
+    out.push(Action::Send { stream: id, bytes });
+}
+
+#[cfg(test)]
+mod tests;

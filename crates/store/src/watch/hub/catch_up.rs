@@ -1,0 +1,297 @@
+//! Watcher catch-up. A watcher reads history in chunks, then registers with the shards and becomes
+//! live. If its client is too slow, it is unregistered and starts over.
+
+use super::super::watcher::{Phase, Watcher};
+use super::super::{Event, WatcherId};
+use super::{Action, Hub, pb, send};
+use crate::mvcc::Position;
+use crate::types::Revision;
+
+/// Limit on concurrent large reads. Together with the read size, it bounds the memory used for
+/// history.
+const READS_MAX: usize = 16;
+
+/// A registering watcher that buffers more than this falls back to reading history.
+const HELD_BYTES_MAX: usize = 1 << 20;
+
+impl Hub {
+    /// Handles the reply to [`Action::History`]: all events from the requested position up to but
+    /// excluding `next`, in position order and not above the watermark. Events at or after `next`
+    /// came from only some shards, so they are dropped and read again later.
+    pub fn history(
+        &mut self,
+        watcher: WatcherId,
+        mut events: Vec<Event>,
+        next: Position,
+        out: &mut Vec<Action>,
+    ) {
+        let assembly = self.end_read(watcher);
+        if let Some(index) = self.watchers.find(watcher.number) {
+            if next.0 == self.watchers.get(index).next && next.1 > 0 {
+                events.retain(|event| event.position() < next);
+                self.assemble(watcher, index, (&events, next.1), assembly, out);
+                return self.start_reads(out);
+            }
+            let through = next.0.prev();
+            events.retain(|event| event.revision <= through);
+            if let Some(Err(reason)) = assembly.map(|it| self.complete(index, &events, it, out)) {
+                return self.unreadable(watcher, reason, out);
+            }
+            self.send_events(index, &events, through.max(self.w), out);
+            let entry = self.watchers.at(index);
+            entry.next = entry.next.max(through.next());
+            match entry.phase {
+                Phase::Reading { until } if through >= until => self.register(index, true, out),
+                _ => self.queue(index, out),
+            }
+        }
+        self.start_reads(out);
+    }
+
+    /// Handles a successful [`Action::Register`]: every shard has added the watcher. `events` are
+    /// those that the shards already had from the requested revision on. All later ones go to
+    /// [`Hub::matched`], possibly before this call.
+    pub fn registered(&mut self, watcher: WatcherId, events: Vec<Event>, out: &mut Vec<Action>) {
+        self.reads.remove(&watcher.number);
+        let Some(index) = self.watchers.find(watcher.number) else {
+            out.push(Action::Unregister { watcher });
+            return self.start_reads(out);
+        };
+        let entry = self.watchers.at(index);
+        let Phase::Registering { held, .. } = std::mem::replace(&mut entry.phase, Phase::Live)
+        else {
+            unreachable!("a watcher that leaves this phase is renumbered")
+        };
+        self.pins.release(index);
+        let w = self.w;
+        let (mut due, later): (Vec<Event>, Vec<Event>) =
+            held.into_iter().chain(events).partition(|event| event.revision <= w);
+        due.sort_by_key(Event::position);
+        self.send_events(index, &due, w, out);
+        for event in later {
+            self.add_pending(event, &[watcher.number]);
+        }
+        self.start_reads(out);
+    }
+
+    /// Handles a failed [`Action::Register`]: a shard has too many events to return in one reply.
+    pub fn too_far(&mut self, watcher: WatcherId, out: &mut Vec<Action>) {
+        self.reads.remove(&watcher.number);
+        // Other shards may have added it.
+        out.push(Action::Unregister { watcher });
+        if let Some(index) = self.watchers.find(watcher.number) {
+            let next = self.watchers.at(index).next;
+            if next > self.w {
+                // The history has nothing for it yet, so it would retry the registration
+                // immediately. The watermark does not move during a turn, so that would loop
+                // forever.
+                let number = self.watchers.renumber(index);
+                self.watchers.at(index).phase = Phase::Ahead;
+                self.awaiting_watermark.push((next, number));
+            } else {
+                self.queue(index, out);
+            }
+        }
+        self.start_reads(out);
+    }
+
+    /// Resumes the watchers whose next revision the watermark has reached.
+    pub(super) fn continue_reached(&mut self, out: &mut Vec<Action>) {
+        let w = self.w;
+        let reached = self.awaiting_watermark.extract_if(.., |(next, _)| *next <= w);
+        let reached: Vec<u64> = reached.map(|(_, number)| number).collect();
+        for number in reached {
+            if let Some(index) = self.watchers.find(number) {
+                self.queue(index, out);
+            }
+        }
+    }
+
+    /// Handles a failed [`Action::Register`] or [`Action::History`]: a shard reports that the
+    /// requested revision is compacted. `compacted` is the last compaction known to this core,
+    /// which may lag behind the shard's.
+    pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
+        self.end_read(watcher);
+        self.note_compaction(compacted, out);
+        let index = self.watchers.find(watcher.number);
+        let phase = index.map(|index| &self.watchers.at(index).phase);
+        if !matches!(phase, Some(Phase::Reading { .. })) {
+            out.push(Action::Unregister { watcher });
+        }
+        if let Some(index) = index {
+            if self.watchers.at(index).next < self.compacted {
+                self.cancel_compacted(index, out);
+            } else {
+                let number = self.watchers.renumber(index);
+                self.watchers.at(index).phase = Phase::Compacted;
+                self.awaiting_compaction.push(number);
+            }
+        }
+        self.start_reads(out);
+    }
+
+    /// Handles a failed [`Action::Register`] or [`Action::History`]: part of the history is
+    /// corrupt. Cancels the watcher with `reason`.
+    pub fn unreadable(&mut self, watcher: WatcherId, reason: &str, out: &mut Vec<Action>) {
+        self.end_read(watcher);
+        let index = self.watchers.find(watcher.number);
+        let phase = index.map(|index| &self.watchers.at(index).phase);
+        if !matches!(phase, Some(Phase::Reading { .. })) {
+            out.push(Action::Unregister { watcher });
+        }
+        if let Some(index) = index {
+            let canceled = pb::WatchResponse {
+                cancel_reason: reason.to_owned(),
+                ..pb::WatchResponse::default()
+            };
+            self.send_end(index, canceled, out);
+            self.drop_watcher(index, out);
+        }
+        self.start_reads(out);
+    }
+
+    /// Records the last compaction known to this core. A new one resumes the watchers in phase
+    /// `Compacted`.
+    pub(super) fn note_compaction(&mut self, compacted: Revision, out: &mut Vec<Action>) {
+        if compacted <= self.compacted {
+            return;
+        }
+        self.compacted = compacted;
+        for number in std::mem::take(&mut self.awaiting_compaction) {
+            if let Some(index) = self.watchers.find(number) {
+                self.queue(index, out);
+            }
+        }
+    }
+
+    /// Registers a watcher with the shards. `is_large` means that the reply may contain many
+    /// events.
+    pub(super) fn register(&mut self, index: usize, is_large: bool, out: &mut Vec<Action>) {
+        let number = self.watchers.renumber(index);
+        if is_large {
+            self.reads.insert(number);
+        }
+        let watcher = self.name(number);
+        let entry = self.watchers.at(index);
+        entry.phase = Phase::Registering { held: Vec::new(), held_bytes: 0 };
+        out.push(Action::Register {
+            watcher,
+            range: entry.range.clone(),
+            from: entry.next,
+            prev_kv: entry.wants.previous,
+            pin: self.pins.of(index),
+        });
+    }
+
+    /// Buffers an event until the watcher is registered.
+    pub(super) fn hold(&mut self, index: usize, event: &Event, out: &mut Vec<Action>) {
+        let watcher = self.watchers.at(index);
+        let is_incomplete = watcher.wants.misses(event);
+        let Phase::Registering { held, held_bytes } = &mut watcher.phase else {
+            unreachable!("the caller has checked the phase")
+        };
+        *held_bytes += event.bytes();
+        held.push(event.clone());
+        if *held_bytes > HELD_BYTES_MAX || is_incomplete {
+            // Queueing renumbers the watcher, so the reply to the stale registration will
+            // unregister it.
+            self.pins.acquire(index);
+            self.queue(index, out);
+        }
+    }
+
+    /// Queues a watcher to read history.
+    pub(super) fn queue(&mut self, index: usize, out: &mut Vec<Action>) {
+        let number = self.watchers.renumber(index);
+        let watcher = self.watchers.at(index);
+        watcher.phase = Phase::Queued;
+        self.shares.wait(&self.streams[&watcher.stream].unread, number);
+        self.start_reads(out);
+    }
+
+    /// Starts queued reads until [`READS_MAX`] are in flight or no client has memory left.
+    pub(super) fn start_reads(&mut self, out: &mut Vec<Action>) {
+        self.queue_next_assembly();
+        while self.reads.len() < READS_MAX
+            && let Some(number) = self.shares.next(self.config.history_bytes)
+        {
+            if let Some(index) = self.watchers.find(number) {
+                self.start_read(index, out);
+            }
+        }
+    }
+
+    fn start_read(&mut self, index: usize, out: &mut Vec<Action>) {
+        let entry = self.watchers.at(index);
+        let stream = self.streams.get_mut(&entry.stream).expect("a watcher's stream is open");
+        if entry.next < self.compacted && self.pins.of(index).is_none_or(|pin| entry.next < *pin) {
+            return self.cancel_compacted(index, out);
+        }
+        if stream.waiting_bytes > self.config.waiting_bytes_max {
+            stream.stalled.insert(index);
+            entry.phase = Phase::Stalled;
+            return;
+        }
+        entry.phase = Phase::Reading { until: self.w };
+        let number = self.watchers.renumber(index);
+        self.reads.insert(number);
+        out.push(self.read_from(index, 0));
+    }
+
+    /// Builds a history read that starts at sub-revision `sub` of the watcher's next revision.
+    pub(super) fn read_from(&self, index: usize, sub: u32) -> Action {
+        let Watcher { range, next, wants, .. } = self.watchers.get(index);
+        Action::History {
+            watcher: self.name(self.watchers.number(index)),
+            range: range.clone(),
+            from: (*next, sub),
+            prev_kv: wants.previous,
+            max_bytes: self.config.history_bytes,
+            pin: self.pins.of(index),
+        }
+    }
+
+    /// Unregisters a live watcher whose client reads too slowly. `next` is the first revision not
+    /// sent.
+    pub(super) fn stall(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
+        let number = self.watchers.number(index);
+        out.push(Action::Unregister { watcher: self.name(number) });
+        self.watchers.renumber(index);
+        let entry = self.watchers.at(index);
+        entry.next = next;
+        entry.phase = Phase::Stalled;
+        let stream = self.streams.get_mut(&entry.stream).expect("a watcher's stream is open");
+        stream.stalled.insert(index);
+    }
+
+    /// Unregisters a live watcher and has it read the history from `next`, because the shards'
+    /// events are incomplete or its client is over its memory share.
+    pub(super) fn read_again(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
+        out.push(Action::Unregister { watcher: self.name(self.watchers.number(index)) });
+        self.watchers.at(index).next = next;
+        self.pins.acquire(index);
+        self.queue(index, out);
+    }
+
+    /// Cancels a watcher whose next revision is compacted. As in etcd, the response has no header
+    /// revision and no reason.
+    fn cancel_compacted(&mut self, index: usize, out: &mut Vec<Action>) {
+        self.watchers.renumber(index);
+        let entry = self.watchers.at(index);
+        entry.phase = Phase::Ended;
+        self.pins.release(index);
+        // Progress requests get no response while the stream has this watcher.
+        self.asking.remove(&entry.stream);
+        let compact_revision = self.compacted.0;
+        let why = pb::WatchResponse { compact_revision, ..pb::WatchResponse::default() };
+        self.send_end(index, why, out);
+    }
+
+    /// Sends the response that cancels a watcher.
+    pub(super) fn send_end(&mut self, index: usize, why: pb::WatchResponse, out: &mut Vec<Action>) {
+        let &mut Watcher { stream, id: watch_id, .. } = self.watchers.at(index);
+        let canceled = pb::WatchResponse { watch_id, canceled: true, ..why };
+        let bytes = self.head(Revision::ZERO).control(&canceled);
+        send(&mut self.streams, stream, bytes, out);
+    }
+}

@@ -1,0 +1,61 @@
+//! Pins the history for live watchers that must read a large revision from it (R16).
+//!
+//! Such a watcher has not been slow, so a compaction must not cancel it, and compacting right after
+//! a large deletion is common. The history stays pinned until the watcher is live again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::types::Revision;
+
+/// While a clone exists, garbage collection keeps the history from this revision on.
+pub(super) type Pin = Arc<Revision>;
+
+/// Pin timeout. A watcher that is not live again by then counts as slow, and a compaction can
+/// cancel it.
+const PINNED_MS: u64 = 60_000;
+
+/// How often to check for expired pins.
+const CHECK_INTERVAL_MS: u64 = 1000;
+
+#[derive(Debug, Default)]
+pub(super) struct HistoryPins {
+    /// The revision before each large revision whose placeholder is pending.
+    pending: Vec<Pin>,
+    /// Each watcher's pin and its expiry time, by watcher index.
+    watchers: BTreeMap<usize, (Pin, u64)>,
+    checked_ms: u64,
+}
+
+impl HistoryPins {
+    pub(super) fn add(&mut self, pin: Pin) {
+        self.pending.push(pin);
+    }
+
+    /// Keeps the pins of the large revisions that are still pending.
+    pub(super) fn retain(&mut self, is_pending: impl Fn(Revision) -> bool) {
+        self.pending.retain(|pin| is_pending(pin.next()));
+    }
+
+    /// Pins the history for a watcher that must read events which the shards did not send.
+    pub(super) fn acquire(&mut self, index: usize) {
+        if let Some(pin) = self.pending.iter().min() {
+            self.watchers.entry(index).or_insert((Arc::clone(pin), self.checked_ms + PINNED_MS));
+        }
+    }
+
+    pub(super) fn of(&self, index: usize) -> Option<Pin> {
+        self.watchers.get(&index).map(|(pin, _)| Arc::clone(pin))
+    }
+
+    pub(super) fn release(&mut self, index: usize) {
+        self.watchers.remove(&index);
+    }
+
+    pub(super) fn expire(&mut self, now_ms: u64) {
+        if now_ms >= self.checked_ms + CHECK_INTERVAL_MS {
+            self.checked_ms = now_ms;
+            self.watchers.retain(|_, (_, until_ms)| now_ms < *until_ms);
+        }
+    }
+}

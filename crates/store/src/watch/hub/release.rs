@@ -1,0 +1,284 @@
+//! Sends live watchers their events once the watermark reaches them, and sends progress
+//! notifications.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::super::response::Head;
+use super::super::watcher::{Phase, WatchOptions};
+use super::super::{Event, Matched, StreamId};
+use super::{Action, Hub, NOBODY, Now, pb, send};
+use crate::sizes;
+use crate::types::Revision;
+
+/// Target size of a multi-revision response. Clients often accept at most 4 MiB, and only a single
+/// revision may exceed that.
+const RESPONSE_BYTES: usize = 1 << 20;
+
+/// Average rate limit on the watchers checked for progress requests. A client can have any number
+/// of watchers, and a single one can delay the response indefinitely.
+const CHECKS_PER_MS: usize = 2048;
+
+/// The previous watcher's responses, kept for reuse. Many clients watch the same keys with the same
+/// watch ID on separate streams, so the next watcher often gets identical bytes.
+struct LastSent<'a> {
+    id: i64,
+    wants: WatchOptions,
+    batch: Vec<u32>,
+    events: Vec<&'a Event>,
+    /// Indexes of its responses in the action list.
+    responses: Range<usize>,
+}
+
+impl Hub {
+    /// Adds events from shards, in any order. They are sent when the watermark reaches them.
+    pub fn matched(&mut self, events: Vec<Matched>) {
+        for Matched { event, watchers } in events {
+            self.add_pending(event, &watchers);
+        }
+    }
+
+    pub(super) fn add_pending(&mut self, event: Event, watchers: &[u64]) {
+        let known = self
+            .pending
+            .entry(event.position())
+            .or_insert_with(|| Matched { event: event.clone(), watchers: Vec::new() });
+        let is_better = event.has_previous() || event.lacks_previous;
+        if is_better && !known.event.has_previous() {
+            known.event = event;
+        }
+        known.watchers.extend_from_slice(watchers);
+    }
+
+    /// Sends all events up to `now.watermark`, which must already have been added, and any due
+    /// progress notifications.
+    pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
+        self.w = self.w.max(now.watermark);
+        self.pins.expire(now.now_ms);
+        self.note_compaction(now.compacted, out);
+        self.continue_reached(out);
+        if self.pending.first_key_value().is_some_and(|(at, _)| at.0 <= self.w) {
+            self.release(out);
+            self.pins.retain(|revision| revision > self.w);
+        }
+        self.start_reads(out);
+        while let Some(&(due_ms, stream)) = self.progress_due.first()
+            && due_ms <= now.now_ms
+        {
+            self.progress_notify(stream, now.now_ms, out);
+        }
+        if !self.asking.is_empty() && self.look_due_ms <= now.now_ms {
+            self.serve_progress_requests(now.now_ms, out);
+        }
+    }
+
+    /// The lowest watermark at which the hub has something to send.
+    #[must_use]
+    pub fn awaits(&self) -> Option<Revision> {
+        let event = self.pending.first_key_value().map(|(at, _)| at.0);
+        let progress = self.progress_at.filter(|at| *at > self.w && !self.asking.is_empty());
+        let awaited = self.awaiting_watermark.iter().map(|(next, _)| *next);
+        event.into_iter().chain(progress).chain(awaited).min()
+    }
+
+    /// Drops events above `w`, which are void because their epoch has ended (R6).
+    pub fn drop_above(&mut self, w: Revision) {
+        self.pending.split_off(&(w.next(), 0));
+        self.pins.retain(|revision| revision <= w);
+        // The shards have dropped theirs too, so these watchers can now register.
+        self.awaiting_watermark.iter_mut().for_each(|(next, _)| *next = w);
+    }
+
+    fn release(&mut self, out: &mut Vec<Action>) {
+        let later = self.pending.split_off(&(self.w.next(), 0));
+        let due = std::mem::replace(&mut self.pending, later);
+        let mut events = Vec::with_capacity(due.len());
+        let mut touched = Vec::new();
+        let mut unknown = Vec::new();
+        for (at, Matched { event, watchers }) in (0_u32..).zip(due.into_values()) {
+            for number in watchers {
+                let Some(index) = self.watchers.find(number) else {
+                    unknown.push(number);
+                    continue;
+                };
+                let watcher = self.watchers.at(index);
+                if let Phase::Registering { .. } = watcher.phase {
+                    self.hold(index, &event, out);
+                } else if event.revision >= watcher.next
+                    && watcher.wants.accepts(&event)
+                    && watcher.batch.last() != Some(&at)
+                {
+                    if watcher.batch.is_empty() {
+                        touched.push(index);
+                    }
+                    watcher.batch.push(at);
+                }
+            }
+            events.push(event);
+        }
+        self.send_batches(&events, &touched, out);
+        // These watchers were removed after the shard sent the event, or a shard still has them
+        // because their range was moving when they were unregistered.
+        unknown.sort_unstable();
+        unknown.dedup();
+        let ids = unknown.into_iter().map(|number| self.name(number));
+        out.extend(ids.map(|watcher| Action::Unregister { watcher }));
+    }
+
+    fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
+        let head = self.head(self.w);
+        let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
+        let mut before: Option<LastSent<'_>> = None;
+        for &index in touched {
+            let watcher = self.watchers.at(index);
+            let stream = self.streams.get_mut(&watcher.stream).expect("its stream is open");
+            if stream.waiting_bytes > self.config.waiting_bytes_max {
+                let first = std::mem::take(&mut watcher.batch)[0];
+                self.stall(index, events[first as usize].revision, out);
+                continue;
+            }
+            let bytes = watcher.batch.iter().map(|at| events[*at as usize].bytes()).sum();
+            let is_incomplete = |at: &u32| watcher.wants.misses(&events[*at as usize]);
+            if !self.shares.may_have(&stream.unread, bytes)
+                || watcher.batch.iter().any(is_incomplete)
+            {
+                let first = std::mem::take(&mut watcher.batch)[0];
+                self.read_again(index, events[first as usize].revision, out);
+                continue;
+            }
+            let (id, wants, begin) = (watcher.id, watcher.wants, out.len());
+            let last = before.get_or_insert_with(|| LastSent::nothing(wants));
+            let same_events = last.batch == watcher.batch;
+            if !same_events {
+                last.batch.clone_from(&watcher.batch);
+                last.events.clear();
+                last.events.extend(watcher.batch.iter().map(|at| &events[*at as usize]));
+            }
+            if same_events && last.id == id && last.wants == wants {
+                for at in last.responses.clone() {
+                    let Action::Send { bytes, .. } = &out[at] else { unreachable!("sent above") };
+                    out.push(Action::Send { stream: watcher.stream, bytes: bytes.clone() });
+                }
+            } else {
+                encode(&head, id, wants, &last.events, fragment_bytes, &mut |bytes| {
+                    out.push(Action::Send { stream: watcher.stream, bytes });
+                });
+                (last.id, last.wants) = (id, wants);
+            }
+            last.responses = begin..out.len();
+            for action in &out[begin..] {
+                let Action::Send { bytes, .. } = action else { unreachable!("sent above") };
+                stream.add(bytes.len());
+            }
+            self.sent_events += watcher.batch.len() as u64;
+            watcher.batch.clear();
+            watcher.quiet = false;
+            watcher.next = self.w.next();
+        }
+    }
+
+    /// Sends events to one watcher, skipping those that it already has or filters out.
+    pub(super) fn send_events(
+        &mut self,
+        index: usize,
+        events: &[Event],
+        revision: Revision,
+        out: &mut Vec<Action>,
+    ) {
+        let head = self.head(revision);
+        let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
+        let watcher = self.watchers.at(index);
+        let wanted =
+            |event: &&Event| event.revision >= watcher.next && watcher.wants.accepts(event);
+        let mut chosen: Vec<&Event> = events.iter().filter(wanted).collect();
+        chosen.dedup_by_key(|event| event.position());
+        let Some(last) = chosen.last() else { return };
+        self.sent_events += chosen.len() as u64;
+        watcher.quiet = false;
+        watcher.next = last.revision.next();
+        let (stream, streams) = (watcher.stream, &mut self.streams);
+        encode(&head, watcher.id, watcher.wants, &chosen, fragment_bytes, &mut |bytes| {
+            send(streams, stream, bytes, out);
+        });
+    }
+
+    /// Sends progress notifications to the stream's idle watchers that requested them.
+    fn progress_notify(&mut self, id: StreamId, now_ms: u64, out: &mut Vec<Action>) {
+        let period_ms = self.progress_period_ms(id);
+        let stream = self.streams.get_mut(&id).expect("closing a stream removes its due time");
+        self.progress_due.remove(&(stream.progress_due_ms, id));
+        stream.progress_due_ms = now_ms + period_ms;
+        self.progress_due.insert((stream.progress_due_ms, id));
+        if stream.waiting_bytes > self.config.waiting_bytes_max {
+            return;
+        }
+        let mut notified = Vec::new();
+        for (&watch_id, &index) in &stream.watchers {
+            let watcher = self.watchers.at(index);
+            if watcher.wants.progress && watcher.quiet && watcher.is_synced(self.w) {
+                notified.push(watch_id);
+            }
+            watcher.quiet = true;
+        }
+        for watch_id in notified {
+            self.send_progress(id, watch_id, out);
+        }
+    }
+
+    /// Responds to the progress requests of streams whose watchers are all synced.
+    fn serve_progress_requests(&mut self, now_ms: u64, out: &mut Vec<Action>) {
+        let mut checked = 0;
+        self.progress_at = None;
+        for id in self.asking.clone() {
+            let count = self.streams[&id].watchers.len();
+            checked += count;
+            let synced_at = self.synced_at(id);
+            let mut watchers = self.streams[&id].watchers.values();
+            if count == 0 || watchers.any(|&at| self.watchers.get(at).is_beyond(self.w)) {
+                // As in etcd, there is no response if the stream has no watchers, or if one was
+                // canceled by a compaction or starts at a future revision.
+                self.asking.remove(&id);
+            } else if synced_at.is_some_and(|at| at <= self.w) {
+                self.asking.remove(&id);
+                self.send_progress(id, NOBODY, out);
+            } else {
+                self.progress_at = self.progress_at.into_iter().chain(synced_at).min();
+            }
+        }
+        self.look_due_ms = now_ms + (checked / CHECKS_PER_MS) as u64;
+    }
+
+    /// The lowest watermark at which all of a stream's watchers are synced, or `None` if one is not
+    /// live.
+    fn synced_at(&self, id: StreamId) -> Option<Revision> {
+        let watchers = self.streams.get(&id)?.watchers.values();
+        watchers
+            .map(|&index| self.watchers.get(index).live_from())
+            .try_fold(Revision::ZERO, |most, from| Some(most.max(from?.prev())))
+    }
+
+    fn send_progress(&mut self, stream: StreamId, watch_id: i64, out: &mut Vec<Action>) {
+        let progress = pb::WatchResponse { watch_id, ..pb::WatchResponse::default() };
+        self.send_control(stream, self.w, &progress, out);
+    }
+}
+
+impl LastSent<'_> {
+    /// The initial state, before the first watcher.
+    fn nothing(wants: WatchOptions) -> Self {
+        LastSent { id: NOBODY, wants, batch: Vec::new(), events: Vec::new(), responses: 0..0 }
+    }
+}
+
+fn encode(
+    head: &Head,
+    id: i64,
+    wants: WatchOptions,
+    events: &[&Event],
+    fragment_bytes: usize,
+    send: &mut dyn FnMut(Bytes),
+) {
+    let fragment_bytes = wants.fragments.then_some(fragment_bytes);
+    head.responses(id, events, wants.previous, RESPONSE_BYTES, fragment_bytes, send);
+}

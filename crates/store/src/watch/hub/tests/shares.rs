@@ -1,0 +1,142 @@
+//! Clients that do not read must not affect other clients.
+
+use super::*;
+
+const STALLED: u64 = 1;
+const HEALTHY: u64 = 2;
+
+/// A hub with several clients. Each history read returns one 1000-byte event.
+struct Clients {
+    hub: Hub,
+    now: Now,
+    /// Response bytes sent to each stream.
+    sent_bytes: BTreeMap<StreamId, usize>,
+    responses: Vec<Bytes>,
+}
+
+impl Clients {
+    fn new() -> Clients {
+        Clients::sharing(100_000)
+    }
+
+    fn sharing(responses_bytes_max: usize) -> Clients {
+        let config = HubConfig {
+            responses_bytes_max,
+            history_bytes: 1000,
+            watchers_max: 4000,
+            ..HubConfig::default()
+        };
+        let now = Now { watermark: Revision(5), compacted: Revision(0), now_ms: 0 };
+        let (sent_bytes, responses) = (BTreeMap::new(), Vec::new());
+        Clients { hub: Hub::new(CoreId(0), config), now, sent_bytes, responses }
+    }
+
+    fn watch_from_the_first_revision(&mut self, client: u64, stream: u64) {
+        self.input(stream, WatchInput::Open { client });
+        self.create(stream);
+    }
+
+    fn create(&mut self, stream: u64) {
+        let create = pb::WatchCreateRequest { start_revision: 1, ..on("a") };
+        let request_union = Some(RequestUnion::CreateRequest(create));
+        self.input(stream, WatchInput::Request(pb::WatchRequest { request_union }));
+    }
+
+    fn input(&mut self, stream: u64, input: WatchInput) {
+        let mut out = Vec::new();
+        self.hub.input(StreamId(stream), input, self.now, &mut out);
+        while let Some(action) = out.pop() {
+            match action {
+                Action::History { watcher, .. } => {
+                    let events = vec![put("a", 5, &"x".repeat(1000))];
+                    self.hub.history(watcher, events, (Revision(6), 0), &mut out);
+                }
+                Action::Register { watcher, .. } => {
+                    self.hub.registered(watcher, Vec::new(), &mut out);
+                }
+                Action::Send { stream, bytes } => {
+                    *self.sent_bytes.entry(stream).or_default() += bytes.len();
+                    self.responses.push(bytes);
+                }
+                Action::Unregister { .. } => {}
+            }
+        }
+    }
+
+    fn has_history(&self, stream: u64) -> bool {
+        self.sent_bytes.get(&StreamId(stream)).is_some_and(|bytes| *bytes > 1000)
+    }
+}
+
+#[test]
+fn a_client_that_does_not_read_leaves_half_of_the_memory_to_others() {
+    let mut clients = Clients::new();
+    for stream in 0..1000 {
+        clients.watch_from_the_first_revision(STALLED, stream);
+    }
+    let bytes: usize = clients.responses.iter().map(Bytes::len).sum();
+    assert!((40_000..90_000).contains(&bytes), "{bytes}");
+    let served = |clients: &Clients| (0..1000).filter(|it| clients.has_history(*it)).count();
+    assert!(served(&clients) < 60);
+
+    clients.watch_from_the_first_revision(HEALTHY, 1000);
+    assert!(clients.has_history(1000), "it must not wait for the other client");
+
+    // Once the first client reads, all its watchers get their history.
+    while served(&clients) < 1000 {
+        let sent = std::mem::take(&mut clients.sent_bytes);
+        clients.responses.clear();
+        for (StreamId(stream), bytes) in sent.clone() {
+            clients.input(stream, WatchInput::Sent { bytes });
+        }
+        assert!(!clients.sent_bytes.is_empty(), "the others still wait");
+        for (stream, bytes) in sent {
+            *clients.sent_bytes.entry(stream).or_default() += bytes;
+        }
+    }
+}
+
+#[test]
+fn closed_streams_release_their_memory() {
+    let mut clients = Clients::new();
+    for stream in 0..100 {
+        clients.watch_from_the_first_revision(STALLED, stream);
+    }
+    assert!(!clients.has_history(99));
+    clients.responses.clear();
+    for stream in 0..99 {
+        clients.input(stream, WatchInput::Close);
+        clients.responses.clear();
+    }
+    assert!(clients.has_history(99));
+}
+
+#[test]
+fn a_client_may_use_only_half_of_the_watcher_limit() {
+    let mut clients = Clients::new();
+    clients.now.watermark = Revision(0);
+    clients.watch_from_the_first_revision(STALLED, 1);
+    (1..2100).for_each(|_| clients.create(1));
+    let refused = |clients: &Clients| {
+        let responses = clients.responses.iter().map(|it| pb::WatchResponse::decode(it.clone()));
+        responses.filter(|it| it.as_ref().is_ok_and(|it| it.cancel_reason == TOO_MANY)).count()
+    };
+    assert_eq!(refused(&clients), 100);
+    clients.watch_from_the_first_revision(HEALTHY, 2);
+    assert_eq!(refused(&clients), 100);
+    clients.input(1, WatchInput::Close);
+    assert_eq!(clients.hub.counts().watchers, 1);
+    clients.watch_from_the_first_revision(STALLED, 1);
+    assert_eq!(refused(&clients), 100);
+}
+
+#[test]
+fn many_clients_that_do_not_read_leave_memory_to_a_new_one() {
+    let mut clients = Clients::sharing(1_000_000);
+    for stream in 0..3000 {
+        clients.watch_from_the_first_revision(10 + stream % 10, stream);
+    }
+    assert!(!clients.has_history(2999));
+    clients.watch_from_the_first_revision(HEALTHY, 3000);
+    assert!(clients.has_history(3000));
+}

@@ -1,0 +1,73 @@
+//! Watches. Each shard's [`Registry`] indexes the watchers of its keys. Each core's [`Hub`] owns
+//! its clients' watch streams and delivers events in revision order.
+//!
+//! ```text
+//! shard: change ─▶ Registry::matching ─▶ Matched ──(the core's queue)──▶ Hub::matched
+//! client: request ─▶ Hub::input ─▶ Action::{History, Register} ─▶ shards ─▶ Hub::{history, registered}
+//! each turn: Hub::advance(W) ─▶ Action::Send, every event ≤ W once, whole revisions, in order
+//! ```
+
+mod event;
+mod hub;
+mod registry;
+mod response;
+mod shares;
+mod slots;
+mod watcher;
+
+pub use event::Event;
+pub use hub::{Action, Counts, Hub, HubConfig, Now};
+pub use registry::{Registry, WatcherPiece};
+
+use cored_proto::etcdserverpb as pb;
+
+use crate::auth::Principal;
+use crate::types::CoreId;
+
+/// Identifies a watch stream on its connection's core. Never reused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct StreamId(pub u64);
+
+/// Identifies one shard registration or one history read of a watcher. The watcher gets a new
+/// number for each, so that stale messages are ignored.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct WatcherId {
+    /// The core that serves the client's connection.
+    pub core: CoreId,
+    /// The watcher number, unique on that core and never reused. Unrelated to the client's watch
+    /// ID.
+    pub number: u64,
+}
+
+/// An event and its recipients on one core.
+#[derive(Clone, Debug)]
+pub struct Matched {
+    pub event: Event,
+    /// The [`WatcherId::number`]s of the recipients.
+    pub watchers: Vec<u64>,
+}
+
+/// An input from a client's watch stream.
+#[derive(Clone, PartialEq, Debug)]
+pub enum WatchInput {
+    /// The stream was opened.
+    Open {
+        /// The connection ID.
+        client: u64,
+    },
+    /// The client authenticated as this user.
+    Identified(Principal),
+    Request(pb::WatchRequest),
+    /// A create request was rejected with this etcd error text.
+    Refused(String),
+    /// The client has received this many bytes of responses.
+    Sent {
+        bytes: usize,
+    },
+    /// The stream was closed. Nothing more may be sent on it.
+    Close,
+}
+
+/// The cancel reason for a revision that does not fit in a gRPC message.
+pub const TOO_LARGE: &str =
+    "the events of one revision exceed 2 GiB; watch with the option fragment";

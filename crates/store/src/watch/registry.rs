@@ -1,0 +1,282 @@
+//! A shard's index of watchers by key. Single-key watchers are in a map, and range watchers in an
+//! interval tree. Only the hub tracks which events a watcher has received.
+
+use std::collections::BTreeMap;
+
+use super::WatcherId;
+use crate::types::KeyRange;
+use crate::types::intervals::Intervals;
+
+/// The watchers of one key or range, and whether each needs `prev_kv`.
+type Watchers = BTreeMap<WatcherId, bool>;
+
+/// The part of a watcher's range that moves to another shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WatcherPiece {
+    pub watcher: WatcherId,
+    pub range: KeyRange,
+    pub prev_kv: bool,
+}
+
+/// The watchers of one shard.
+#[derive(Debug, Default)]
+pub struct Registry {
+    singles: BTreeMap<Vec<u8>, Watchers>,
+    ranges: Intervals<Watchers>,
+    /// Each watcher's disjoint ranges. There is usually one, but range moves can split it.
+    pieces: BTreeMap<WatcherId, Vec<KeyRange>>,
+}
+
+impl Registry {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.pieces.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.pieces.len()
+    }
+
+    /// Adds a range to a watcher. O(log watchers).
+    pub fn add(&mut self, watcher: WatcherId, range: KeyRange, prev_kv: bool) {
+        if range.is_empty() {
+            return;
+        }
+        let range = self.join(watcher, range);
+        match range.as_single() {
+            Some(key) => self.singles.entry(key.to_vec()).or_default(),
+            None => self.ranges.entry(&range),
+        }
+        .insert(watcher, prev_kv);
+        self.pieces.entry(watcher).or_default().push(range);
+    }
+
+    /// Removes a watcher and all its ranges, if present.
+    pub fn remove(&mut self, watcher: WatcherId) {
+        for range in self.pieces.remove(&watcher).unwrap_or_default() {
+            self.unhook(watcher, &range);
+        }
+    }
+
+    /// Appends each watcher of `key` once, with its `prev_kv` flag. O(log watchers · (1 + found)).
+    pub fn matching(&self, key: &[u8], out: &mut Vec<(WatcherId, bool)>) {
+        let mut found = |watchers: &Watchers| out.extend(watchers.iter().map(|(w, p)| (*w, *p)));
+        if let Some(watchers) = self.singles.get(key) {
+            found(watchers);
+        }
+        self.ranges.holding(key, &mut found);
+    }
+
+    /// Like [`Registry::matching`], for any key in `range`. A watcher may appear more than once.
+    pub fn overlapping(&self, range: &KeyRange, out: &mut Vec<(WatcherId, bool)>) {
+        let mut found = |watchers: &Watchers| out.extend(watchers.iter().map(|(w, p)| (*w, *p)));
+        let singles = self.singles.range(range.start.clone()..);
+        singles.take_while(|(key, _)| range.contains(key)).for_each(|(_, of_key)| found(of_key));
+        self.ranges.overlapping(range, &mut |_, watchers| found(watchers));
+    }
+
+    /// Removes `range` from all watchers, and returns the removed parts for another shard to
+    /// import.
+    pub fn export(&mut self, range: &KeyRange) -> Vec<WatcherPiece> {
+        let mut hit: Vec<(KeyRange, Watchers)> = Vec::new();
+        if !range.is_empty() {
+            let singles = self.singles.range(range.start.clone()..);
+            let inside = singles.take_while(|(key, _)| range.contains(key));
+            hit.extend(inside.map(|(key, of_key)| (KeyRange::single(key), of_key.clone())));
+            self.ranges.overlapping(range, &mut |other, watchers| {
+                hit.push((other.clone(), watchers.clone()));
+            });
+        }
+        let mut exported = Vec::new();
+        for (whole, watchers) in hit {
+            let moving = whole.intersect(range).expect("the ranges overlap");
+            for (watcher, prev_kv) in watchers {
+                self.remove_range(watcher, &whole);
+                let staying = outside(&whole, &moving);
+                staying.into_iter().for_each(|part| self.add(watcher, part, prev_kv));
+                exported.push(WatcherPiece { watcher, range: moving.clone(), prev_kv });
+            }
+        }
+        exported
+    }
+
+    /// Adds the watchers that another shard has exported.
+    pub fn import(&mut self, pieces: Vec<WatcherPiece>) {
+        for WatcherPiece { watcher, range, prev_kv } in pieces {
+            self.add(watcher, range, prev_kv);
+        }
+    }
+
+    /// Merges `range` with the watcher's adjacent ranges, and removes those. Otherwise repeated
+    /// moves would fragment a range without bound.
+    fn join(&mut self, watcher: WatcherId, mut range: KeyRange) -> KeyRange {
+        loop {
+            let pieces = self.pieces.get(&watcher).map_or(&[][..], Vec::as_slice);
+            let touches = |other: &&KeyRange| {
+                other.overlaps(&range)
+                    || other.end.as_ref() == Some(&range.start)
+                    || range.end.as_ref() == Some(&other.start)
+            };
+            let Some(other) = pieces.iter().find(touches).cloned() else { return range };
+            self.remove_range(watcher, &other);
+            let end = match (range.end, other.end) {
+                (Some(a), Some(b)) => Some(a.max(b)),
+                _ => None,
+            };
+            range = KeyRange { start: range.start.min(other.start), end };
+        }
+    }
+
+    fn remove_range(&mut self, watcher: WatcherId, range: &KeyRange) {
+        let pieces = self.pieces.get_mut(&watcher).expect("the watcher is registered");
+        pieces.retain(|piece| piece != range);
+        if pieces.is_empty() {
+            self.pieces.remove(&watcher);
+        }
+        self.unhook(watcher, range);
+    }
+
+    fn unhook(&mut self, watcher: WatcherId, range: &KeyRange) {
+        if let Some(key) = range.as_single() {
+            let of_key = self.singles.get_mut(key).expect("the key is indexed");
+            of_key.remove(&watcher);
+            if of_key.is_empty() {
+                self.singles.remove(key);
+            }
+        } else {
+            let of_range = self.ranges.get_mut(range).expect("the range is indexed");
+            of_range.remove(&watcher);
+            if of_range.is_empty() {
+                self.ranges.remove(range);
+            }
+        }
+    }
+}
+
+/// The parts of `whole` before and after `part`.
+fn outside(whole: &KeyRange, part: &KeyRange) -> Vec<KeyRange> {
+    let mut parts = vec![KeyRange { start: whole.start.clone(), end: Some(part.start.clone()) }];
+    if let Some(end) = &part.end {
+        parts.push(KeyRange { start: end.clone(), end: whole.end.clone() });
+    }
+    parts.retain(|part| !part.is_empty());
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_random::Random;
+
+    use super::*;
+    use crate::types::CoreId;
+
+    fn id(number: u64) -> WatcherId {
+        WatcherId { core: CoreId((number % 3) as u16), number }
+    }
+
+    fn range(start: &[u8], end: &[u8]) -> KeyRange {
+        KeyRange { start: start.to_vec(), end: (!end.is_empty()).then(|| end.to_vec()) }
+    }
+
+    fn who(registry: &Registry, key: &[u8]) -> Vec<(WatcherId, bool)> {
+        let mut found = Vec::new();
+        registry.matching(key, &mut found);
+        found.sort_unstable();
+        found
+    }
+
+    #[test]
+    fn a_key_matches_single_key_and_range_watchers() {
+        let mut registry = Registry::default();
+        registry.add(id(1), KeyRange::single(b"b"), true);
+        registry.add(id(2), range(b"a", b"c"), false);
+        registry.add(id(3), KeyRange::all(), false);
+        registry.add(id(4), range(b"c", b"b"), false);
+        assert_eq!(registry.len(), 3, "an empty range is not registered");
+        assert_eq!(who(&registry, b"b"), [(id(3), false), (id(1), true), (id(2), false)]);
+        assert_eq!(who(&registry, b"c"), [(id(3), false)]);
+        [1, 2, 3, 4].into_iter().for_each(|number| registry.remove(id(number)));
+        assert!(registry.is_empty() && registry.singles.is_empty() && registry.ranges.is_empty());
+    }
+
+    #[test]
+    fn a_range_that_moves_back_is_merged_again() {
+        let (mut here, mut there) = (Registry::default(), Registry::default());
+        here.add(id(1), range(b"a", b"z"), true);
+        here.add(id(2), KeyRange::single(b"m"), false);
+        let moved = here.export(&range(b"g", b"p"));
+        assert_eq!(moved.len(), 2);
+        there.import(moved);
+        assert_eq!(who(&here, b"m"), []);
+        assert_eq!(who(&here, b"q"), [(id(1), true)]);
+        assert_eq!(who(&there, b"m"), vec![(id(2), false), (id(1), true)].sorted());
+        here.import(there.export(&KeyRange::all()));
+        assert!(there.is_empty());
+        assert_eq!(here.pieces[&id(1)], [range(b"a", b"z")]);
+    }
+
+    trait Sorted {
+        fn sorted(self) -> Self;
+    }
+
+    impl Sorted for Vec<(WatcherId, bool)> {
+        fn sorted(mut self) -> Self {
+            self.sort_unstable();
+            self
+        }
+    }
+
+    #[test]
+    fn two_shards_match_a_linear_scan() {
+        let mut random = Random::new(5);
+        let mut next = |below| random.below(below);
+        // Keys 0..24 belong to either shard. The model tracks only whole ranges.
+        let mut shards = [Registry::default(), Registry::default()];
+        let mut owner = [0_usize; 24];
+        let mut model: BTreeMap<u64, (KeyRange, bool)> = BTreeMap::new();
+        for number in 0..1_000 {
+            let (a, b) = (next(24) as u8, next(30) as u8);
+            let some = match next(3) {
+                0 => KeyRange::single(&[a]),
+                1 => KeyRange { start: vec![a], end: None },
+                _ => KeyRange { start: vec![a], end: Some(vec![b]) },
+            };
+            match next(4) {
+                0 | 1 => {
+                    let prev_kv = next(2) == 0;
+                    for at in 0..24_u8 {
+                        if let Some(part) = some.intersect(&range(&[at], &[at + 1])) {
+                            shards[owner[usize::from(at)]].add(id(number), part, prev_kv);
+                        }
+                    }
+                    if let Some(part) = some.intersect(&range(&[24], b"")) {
+                        shards[0].add(id(number), part, prev_kv);
+                    }
+                    model.insert(number, (some, prev_kv));
+                }
+                2 => {
+                    let victim = next(number + 1);
+                    shards.iter_mut().for_each(|shard| shard.remove(id(victim)));
+                    model.remove(&victim);
+                }
+                _ => {
+                    let to = next(2) as usize;
+                    let moved = range(&[a], &[a + 1 + next(6) as u8]);
+                    let moved = moved.intersect(&range(&[0], &[24])).expect("a is below 24");
+                    let pieces = shards[1 - to].export(&moved);
+                    shards[to].import(pieces);
+                    let hit = (0..24_u8).filter(|at| moved.contains(&[*at]));
+                    hit.for_each(|at| owner[usize::from(at)] = to);
+                }
+            }
+            for at in 0..24_u8 {
+                let key = [at];
+                let expected = model.iter().filter(|(_, (range, _))| range.contains(&key));
+                let expected: Vec<_> = expected.map(|(n, (_, p))| (id(*n), *p)).collect();
+                assert_eq!(who(&shards[owner[usize::from(at)]], &key), expected.sorted());
+                assert_eq!(who(&shards[1 - owner[usize::from(at)]], &key), []);
+            }
+        }
+    }
+}

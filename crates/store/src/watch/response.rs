@@ -1,0 +1,228 @@
+//! Encodes watch responses. The [hub](super::hub) decides what is sent, and when.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use cored_proto::etcdserverpb as pb;
+use prost::Message as _;
+use prost::encoding::{encode_varint, encoded_len_varint};
+
+use super::Event;
+use crate::sizes::MESSAGE_BYTES_MAX;
+use crate::types::Revision;
+
+/// A [`LargeResponse`]'s buffer grows by reallocation only up to about this size.
+const COPIED_BYTES_MAX: usize = 8 << 20;
+
+/// Tags of `WatchResponse`: header (1) length-delimited, watch_id (2) and fragment (7) varints.
+const HEADER_TAG: u8 = 1 << 3 | 2;
+const WATCH_ID_TAG: u8 = 2 << 3;
+const FRAGMENT: [u8; 2] = [7 << 3, 1];
+
+/// Tracks the memory of all event responses, each until its last clone is dropped.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ResponseMemory(Arc<AtomicUsize>);
+
+impl ResponseMemory {
+    pub(super) fn used(&self) -> usize {
+        self.0.load(Relaxed)
+    }
+
+    fn count(&self, bytes: BytesMut) -> Bytes {
+        self.0.fetch_add(bytes.len(), Relaxed);
+        Bytes::from_owner(CountedBytes { bytes, memory: self.clone() })
+    }
+}
+
+struct CountedBytes {
+    bytes: BytesMut,
+    memory: ResponseMemory,
+}
+
+impl AsRef<[u8]> for CountedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for CountedBytes {
+    fn drop(&mut self) {
+        self.memory.0.fetch_sub(self.bytes.len(), Relaxed);
+    }
+}
+
+/// A pre-encoded header field, reused for many responses.
+#[derive(Clone, Debug)]
+pub(super) struct Head {
+    bytes: Vec<u8>,
+    memory: ResponseMemory,
+}
+
+impl Head {
+    pub(super) fn new(
+        cluster: u64,
+        member: u64,
+        term: u64,
+        revision: Revision,
+        memory: &ResponseMemory,
+    ) -> Head {
+        let header = pb::ResponseHeader {
+            cluster_id: cluster,
+            member_id: member,
+            revision: revision.0,
+            raft_term: term,
+        };
+        let mut bytes = vec![HEADER_TAG];
+        header.encode_length_delimited(&mut bytes).expect("a Vec grows as needed");
+        Head { bytes, memory: memory.clone() }
+    }
+
+    /// Encodes a response without events. `response` must have no header.
+    pub(super) fn control(&self, response: &pb::WatchResponse) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(self.bytes.len() + response.encoded_len());
+        bytes.put_slice(&self.bytes);
+        response.encode(&mut bytes).expect("the buffer has capacity");
+        bytes.freeze()
+    }
+
+    /// The length of a response with `events_len` bytes of events.
+    fn len(&self, id: i64, is_fragment: bool, events_len: usize) -> usize {
+        let id_len = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
+        self.bytes.len() + id_len + if is_fragment { 2 } else { 0 } + events_len
+    }
+
+    fn begin(&self, id: i64, out: &mut BytesMut) {
+        out.put_slice(&self.bytes);
+        if id != 0 {
+            out.put_u8(WATCH_ID_TAG);
+            encode_varint(id as u64, out);
+        }
+    }
+
+    /// Encodes a response with events.
+    fn events(&self, id: i64, events: &[&Event], previous: bool, more: bool) -> Bytes {
+        let events_len = events.iter().map(|event| event.field_len(previous)).sum();
+        let mut bytes = BytesMut::with_capacity(self.len(id, more, events_len));
+        self.begin(id, &mut bytes);
+        if more {
+            bytes.put_slice(&FRAGMENT);
+        }
+        for event in events {
+            event.put_field(&mut bytes, previous);
+        }
+        self.memory.count(bytes)
+    }
+
+    /// Encodes `events` as responses of about `bytes_wanted` bytes that each hold whole revisions.
+    /// A response of `fragment_bytes` or more is split into smaller fragments of at least one event
+    /// each.
+    pub(super) fn responses(
+        &self,
+        id: i64,
+        events: &[&Event],
+        previous: bool,
+        bytes_wanted: usize,
+        fragment_bytes: Option<usize>,
+        send: &mut dyn FnMut(Bytes),
+    ) {
+        let (mut first, mut len) = (0, 0);
+        for (at, event) in events.iter().enumerate() {
+            let begins = at > first && events[at - 1].revision != event.revision;
+            if begins && len >= bytes_wanted {
+                self.fragments(id, &events[first..at], previous, fragment_bytes, send);
+                (first, len) = (at, 0);
+            }
+            len += event.field_len(previous);
+        }
+        self.fragments(id, &events[first..], previous, fragment_bytes, send);
+    }
+
+    fn fragments(
+        &self,
+        id: i64,
+        events: &[&Event],
+        previous: bool,
+        fragment_bytes: Option<usize>,
+        send: &mut dyn FnMut(Bytes),
+    ) {
+        let total: usize = events.iter().map(|event| event.field_len(previous)).sum();
+        let limit = fragment_bytes.unwrap_or(usize::MAX);
+        if self.len(id, false, total) < limit || events.len() < 2 {
+            return send(self.events(id, events, previous, false));
+        }
+        let (mut first, mut len) = (0, 0);
+        for (at, event) in events.iter().enumerate() {
+            let more = event.field_len(previous);
+            if at > first && self.len(id, true, len + more) >= limit {
+                send(self.events(id, &events[first..at], previous, true));
+                (first, len) = (at, 0);
+            }
+            len += more;
+        }
+        send(self.events(id, &events[first..], previous, false));
+    }
+}
+
+/// The response or fragments for one large revision, encoded incrementally.
+#[derive(Debug)]
+pub(super) struct LargeResponse {
+    head: Head,
+    id: i64,
+    previous: bool,
+    fragment_bytes: Option<usize>,
+    fragments: Vec<BytesMut>,
+    /// The message being built; empty until it has an event.
+    last: BytesMut,
+    /// The number of events in all messages.
+    pub(super) events: u64,
+}
+
+impl LargeResponse {
+    /// See [`Head::responses`] for the parameters.
+    pub(super) fn new(head: Head, id: i64, previous: bool, fragment_bytes: Option<usize>) -> Self {
+        let (fragments, last) = (Vec::new(), BytesMut::new());
+        LargeResponse { head, id, previous, fragment_bytes, fragments, last, events: 0 }
+    }
+
+    /// Appends an event. Returns false if the message would exceed gRPC's size limit.
+    pub(super) fn push(&mut self, event: &Event) -> bool {
+        let more = event.field_len(self.previous);
+        let is_full = |limit| self.last.len() + FRAGMENT.len() + more >= limit;
+        if !self.last.is_empty() && self.fragment_bytes.is_some_and(is_full) {
+            self.last.put_slice(&FRAGMENT);
+            self.fragments.push(std::mem::take(&mut self.last));
+        }
+        if self.last.is_empty() {
+            self.head.begin(self.id, &mut self.last);
+        }
+        let fits = self.last.len() + more <= MESSAGE_BYTES_MAX;
+        if fits {
+            self.reserve(more);
+            event.put_field(&mut self.last, self.previous);
+            self.events += 1;
+        }
+        fits
+    }
+
+    /// Growing a buffer copies it within one turn, which took half a second at 128 MiB. A large
+    /// message therefore reserves address space for the maximum size, if the system allows it. Only
+    /// pages that are written use memory.
+    fn reserve(&mut self, more: usize) {
+        let (len, mut largest) = (self.last.len() + more, Vec::new());
+        if len > self.last.capacity().max(COPIED_BYTES_MAX)
+            && self.fragment_bytes.is_none()
+            && largest.try_reserve_exact(MESSAGE_BYTES_MAX).is_ok()
+        {
+            largest.extend_from_slice(&self.last);
+            self.last = Bytes::from(largest).into();
+        }
+    }
+
+    /// The messages in order; none if there were no events.
+    pub(super) fn finish(self) -> impl Iterator<Item = Bytes> {
+        let LargeResponse { head, fragments, last, .. } = self;
+        let all = fragments.into_iter().chain((!last.is_empty()).then_some(last));
+        all.map(move |bytes| head.memory.count(bytes))
+    }
+}

@@ -1,0 +1,127 @@
+//! The state of a watcher and of a stream, both managed by the [hub](super::hub).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+
+use super::shares::Unread;
+use super::{Event, StreamId, WatchInput};
+use crate::auth::Principal;
+use crate::types::{KeyRange, Revision};
+
+/// The options of a watch request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct WatchOptions {
+    pub(super) puts: bool,
+    pub(super) deletes: bool,
+    pub(super) previous: bool,
+    pub(super) fragments: bool,
+    pub(super) progress: bool,
+}
+
+impl WatchOptions {
+    pub(super) fn accepts(self, event: &Event) -> bool {
+        event.is_placeholder() || if event.delete { self.deletes } else { self.puts }
+    }
+
+    /// Whether the event is missing data that the watcher must then read from the history.
+    pub(super) fn misses(self, event: &Event) -> bool {
+        event.is_placeholder() || self.previous && event.lacks_previous
+    }
+}
+
+/// How a watcher currently gets its events.
+#[derive(Debug)]
+pub(super) enum Phase {
+    /// Waiting for a history read slot, and for its client to be within its memory share.
+    Queued,
+    /// Its stream has too many unread bytes. Resumes when the client has read some.
+    Stalled,
+    /// Reading history. Registers once it has caught up to `until`.
+    Reading { until: Revision },
+    /// Registering with the shards. Their events are buffered until all of them have replied.
+    Registering { held: Vec<Event>, held_bytes: usize },
+    /// The shards have too many events above the watermark to register it. Resumes when the
+    /// watermark reaches its next revision.
+    Ahead,
+    /// Registered: the shards send it every event.
+    Live,
+    /// A shard reported its history as compacted, but this core does not know the compaction
+    /// revision yet.
+    Compacted,
+    /// The client was told that its history is compacted. As in etcd, it stays in the stream and
+    /// keeps its ID until the client cancels it.
+    Ended,
+}
+
+#[derive(Debug)]
+pub(super) struct Watcher {
+    pub(super) stream: StreamId,
+    /// The client-visible watch ID.
+    pub(super) id: i64,
+    pub(super) range: KeyRange,
+    pub(super) wants: WatchOptions,
+    /// The request's `start_revision`; zero means "from now on".
+    pub(super) start: Revision,
+    /// All events before this revision have been sent. In phase `Live` it advances only when an
+    /// event is sent.
+    pub(super) next: Revision,
+    pub(super) phase: Phase,
+    /// No event was sent since the last check for progress notifications.
+    pub(super) quiet: bool,
+    /// Scratch space for `release`: the indexes of this watcher's events.
+    pub(super) batch: Vec<u32>,
+}
+
+impl Watcher {
+    /// `next`, if the watcher is live.
+    pub(super) fn live_from(&self) -> Option<Revision> {
+        matches!(self.phase, Phase::Live).then_some(self.next)
+    }
+
+    /// Whether it is still catching up.
+    pub(super) fn is_slow(&self) -> bool {
+        !matches!(self.phase, Phase::Live | Phase::Ended)
+    }
+
+    /// Whether it cannot be synced to `w`, because it was canceled or starts after `w`.
+    pub(super) fn is_beyond(&self, w: Revision) -> bool {
+        matches!(self.phase, Phase::Ended) || self.start > w
+    }
+
+    /// Whether all events up to `w` were sent.
+    pub(super) fn is_synced(&self, w: Revision) -> bool {
+        self.live_from().is_some_and(|next| w >= next.prev())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Stream {
+    /// The caller, if its last create request was authenticated.
+    pub(super) by: Option<Principal>,
+    /// Watcher indexes by watch ID.
+    pub(super) watchers: BTreeMap<i64, usize>,
+    pub(super) next_id: i64,
+    /// Response bytes that the client has not received yet.
+    pub(super) waiting_bytes: usize,
+    /// The account shared by all of the client's streams.
+    pub(super) unread: Rc<Unread>,
+    pub(super) stalled: BTreeSet<usize>,
+    /// Requests and authentication results deferred by backpressure.
+    pub(super) later: VecDeque<WatchInput>,
+    pub(super) progress_due_ms: u64,
+}
+
+impl Stream {
+    /// Accounts for responses queued for sending.
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.waiting_bytes += bytes;
+        self.unread.add(bytes);
+    }
+
+    /// Accounts for responses that the client has received.
+    pub(super) fn received(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.waiting_bytes);
+        self.waiting_bytes -= bytes;
+        self.unread.remove(bytes);
+    }
+}

@@ -1,0 +1,183 @@
+//! `coredctl archive` archives a source, and any revision can be restored with the same revision
+//! number, HashKV and leases. The source is cored or, with `--ignored`, etcd
+//! (`CORED_TEST_ETCD=/path/to/etcd`, or the one built by `tests/clients/run`).
+
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use cored_os::timestamp;
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request;
+
+use crate::common;
+use crate::common::{PATIENCE, Place, Process, Server, grpc};
+
+fn coredctl() -> Command {
+    Command::new(env!("CARGO_BIN_EXE_coredctl"))
+}
+
+/// Starts an archiver for the member at `port` and waits until it prints `text`.
+fn archive(directory: &Path, port: u16, text: &str) -> Process {
+    let endpoints = format!("--endpoints=127.0.0.1:{port}");
+    let archiver = Process::spawn(coredctl().arg("archive").arg(directory).arg(endpoints));
+    assert!(archiver.output.wait_for(text, 0), "{}", archiver.output.text());
+    archiver
+}
+
+/// Restores a point in time, waiting until the archive contains it.
+fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
+    let place = Place::new();
+    let peer = format!("http://127.0.0.1:{}", place.peer);
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let Output { status, stderr, .. } = coredctl()
+            .args(["snapshot", "restore", "--name=under-test"])
+            .arg(format!("--initial-advertise-peer-urls={peer}"))
+            .arg(format!("--initial-cluster=under-test={peer}"))
+            .arg("--archive")
+            .arg(archive)
+            .arg("--data-dir")
+            .arg(place.data())
+            .args(moment)
+            .output()
+            .expect("it runs");
+        if status.success() {
+            return Ok(Server::start_in(place, |_| ()));
+        }
+        let error = String::from_utf8_lossy(&stderr).into_owned();
+        // The archiver may not have received it yet.
+        if !error.contains("has no revision") || Instant::now() > deadline {
+            return Err(error);
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// The latest revision and its HashKV.
+fn hash(server: &Server) -> (i64, u32) {
+    let request = pb::HashKvRequest::default();
+    let response: pb::HashKvResponse =
+        grpc::unary(server.place.client, "/etcdserverpb.Maintenance/HashKV", &request)
+            .expect("a response");
+    (response.header.expect("a header").revision, response.hash)
+}
+
+/// Puts and deletes keys in one transaction, some with a lease.
+fn transact(server: &Server, number: usize) {
+    let put = |key: String, lease| {
+        let value = format!("value {number} of {key}").into();
+        let put = pb::PutRequest { key: key.into(), value, lease, ..<_>::default() };
+        Request::RequestPut(put)
+    };
+    let delete = pb::DeleteRangeRequest {
+        key: format!("k{}", number - 1).into(),
+        range_end: format!("k{number}").into(),
+        ..<_>::default()
+    };
+    let requests = [
+        put(format!("k{number}"), 7),
+        Request::RequestDeleteRange(delete),
+        put("same".into(), 0),
+        put(format!("a{number}"), 0),
+    ];
+    let success = requests.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
+    let txn = pb::TxnRequest { success, ..<_>::default() };
+    let response: pb::TxnResponse =
+        grpc::unary(server.place.client, "/etcdserverpb.KV/Txn", &txn).expect("a write");
+    assert!(response.succeeded);
+}
+
+fn every_revision_can_be_restored(place: Place) {
+    let mut source = Server::start_in(place, |_| ());
+    let directory = common::directory();
+    source.put("before", "1");
+    let grant = pb::LeaseGrantRequest { id: 7, ttl: 1234 };
+    let granted: pb::LeaseGrantResponse =
+        grpc::unary(source.place.client, "/etcdserverpb.Lease/LeaseGrant", &grant)
+            .expect("a lease");
+    assert_eq!(granted.id, 7);
+
+    let port = source.place.client;
+    let mut archiver = archive(directory.path(), port, "Snapshot saved at revision 2");
+    let mut moments = vec![hash(&source)];
+    for number in 1..6 {
+        transact(&source, number);
+        moments.push(hash(&source));
+    }
+    drop(restore(directory.path(), &["--revision=7"]).expect("restored"));
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock");
+    let at = format!("--at={}", timestamp(since_1970.as_micros() as u64 + 1000));
+
+    // A killed archiver resumes where it stopped, even though the source restarted too.
+    archiver.kill();
+    transact(&source, 6);
+    source.crash();
+    moments.push(hash(&source));
+    let mut archiver = archive(directory.path(), port, "Archiving from revision 8");
+    transact(&source, 7);
+    moments.push(hash(&source));
+
+    for (revision, hash_kv) in [moments[0], moments[3], moments[6], moments[7]] {
+        let restored = restore(directory.path(), &[&format!("--revision={revision}")]);
+        let restored = restored.expect("restored");
+        assert_eq!(hash(&restored), (revision, hash_kv));
+        let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+        let path = "/etcdserverpb.Lease/LeaseTimeToLive";
+        let lease: pb::LeaseTimeToLiveResponse =
+            grpc::unary(restored.place.client, path, &request).expect("a response");
+        assert_eq!((lease.granted_ttl, lease.keys.len()), (1234, usize::from(revision > 2)));
+    }
+    let by_time = restore(directory.path(), &[&at]).err();
+    assert!(by_time.is_some_and(|error| error.contains("Choose a --revision from 7 to 8")));
+    archiver.signal(libc::SIGTERM);
+    let (status, log) = archiver.end();
+    assert!(status.success(), "{log}");
+}
+
+#[test]
+fn every_revision_of_cored_can_be_restored() {
+    every_revision_can_be_restored(Place::new());
+}
+
+#[test]
+#[ignore = "needs an etcd"]
+fn every_revision_of_etcd_can_be_restored() {
+    every_revision_can_be_restored(Place { binary: common::etcd(), ..Place::new() });
+}
+
+#[test]
+fn a_gap_is_detected_and_a_new_snapshot_taken() {
+    let source = Server::start();
+    let directory = common::directory();
+    let port = source.place.client;
+    let mut archiver = archive(directory.path(), port, "Snapshot saved at revision 1");
+    source.put("a", "1");
+    drop(restore(directory.path(), &["--revision=2"]).expect("restored"));
+    archiver.kill();
+    for value in ["2", "3", "4"] {
+        source.put("a", value);
+    }
+    let compact = pb::CompactionRequest { revision: 4, physical: true };
+    let path = "/etcdserverpb.KV/Compact";
+    let _: pb::CompactionResponse = grpc::unary(port, path, &compact).expect("a compaction");
+    let archiver = archive(directory.path(), port, "Snapshot saved at revision 5");
+    let log = archiver.output.text();
+    assert!(log.contains("The archive has a gap there"), "{log}");
+    source.put("a", "5");
+    for (revision, value) in [(2, "1"), (6, "5")] {
+        let restored = restore(directory.path(), &[&format!("--revision={revision}")]);
+        assert_eq!(restored.expect("restored").get("a").as_deref(), Some(value));
+    }
+    let place = common::directory();
+    let refused = coredctl()
+        .args(["snapshot", "restore", "--revision=4", "--archive"])
+        .arg(directory.path())
+        .arg("--data-dir")
+        .arg(place.path().join("new"))
+        .output()
+        .expect("it runs");
+    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(error.contains("the archive has no revision 3 to 4"), "{error}");
+    assert!(!place.path().join("new").exists());
+}

@@ -1,0 +1,412 @@
+//! Authentication and authorization in the real binary: known vulnerabilities of other stores,
+//! streams whose client loses its permission, and secrets leaking into files or logs.
+//! `tests/clients/auth` tests every RPC with every kind of user.
+
+use std::path::Path;
+
+use crate::common;
+use crate::common::grpc::{self, Request, frame, runtime};
+use crate::common::{Server, http::b64};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD_NO_PAD;
+use bytes::{Bytes, BytesMut};
+use cored_proto::authpb::{Permission, permission::Type};
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request as Op;
+use pb::watch_request::RequestUnion;
+use prost::Message;
+use serde_json::json;
+
+const EMPTY: (i32, &str) = (3, "etcdserver: user name is empty");
+const DENIED: (i32, &str) = (7, "etcdserver: permission denied");
+const DENIED_WATCH: &str =
+    "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+const FAILED: (i32, &str) = (3, "etcdserver: authentication failed, invalid user ID or password");
+
+/// Makes a call, with `token` unless it is empty. Returns the response, or the error code and
+/// message.
+fn ask<A: Message + Default>(
+    server: &Server,
+    token: &str,
+    path: &str,
+    request: &impl Message,
+) -> Result<A, (i32, String)> {
+    let path = format!("/etcdserverpb.{path}");
+    let mut call = Request::new(&path, &request.encode_to_vec());
+    if !token.is_empty() {
+        call.headers.push(("token", token));
+    }
+    let reply = grpc::call(server.place.client, &call);
+    match reply.code {
+        0 => Ok(A::decode(reply.messages[0].clone()).expect("a response of this type")),
+        code => Err((code, reply.text)),
+    }
+}
+
+/// The error of a call, or `None` for success.
+fn refused(
+    server: &Server,
+    token: &str,
+    path: &str,
+    request: &impl Message,
+) -> Option<(i32, String)> {
+    // An empty message type can decode any response.
+    ask::<pb::AuthEnableRequest>(server, token, path, request).err()
+}
+
+fn is(refusal: Option<(i32, String)>, expected: (i32, &str)) -> bool {
+    refusal.is_some_and(|(code, text)| (code, text.as_str()) == expected)
+}
+
+fn log_in(server: &Server, name: &str, password: &str) -> Result<String, (i32, String)> {
+    let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
+    ask::<pb::AuthenticateResponse>(server, "", "Auth/Authenticate", &request).map(|it| it.token)
+}
+
+fn add_user(server: &Server, token: &str, name: &str, password: &str, role: &str) {
+    let add = pb::AuthUserAddRequest {
+        name: name.into(),
+        password: password.into(),
+        ..Default::default()
+    };
+    assert_eq!(refused(server, token, "Auth/UserAdd", &add), None);
+    let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: role.into() };
+    assert_eq!(refused(server, token, "Auth/UserGrantRole", &grant), None);
+}
+
+fn add_role(server: &Server, token: &str, name: &str, kind: Type, key: &str, range_end: &str) {
+    let add = pb::AuthRoleAddRequest { name: name.into() };
+    assert_eq!(refused(server, token, "Auth/RoleAdd", &add), None);
+    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let perm = Some(Permission { perm_type: kind as i32, key, range_end });
+    let grant = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm };
+    assert_eq!(refused(server, token, "Auth/RoleGrantPermission", &grant), None);
+}
+
+/// A server with authentication enabled: `root`, and `ann`, who may read `a/…` and write `w/…`.
+fn guarded() -> Server {
+    let server = Server::start_with(|command| {
+        command.args(["--bcrypt-cost", "4", "--enable-pprof"]);
+    });
+    add_user(&server, "", "root", "root's", "root");
+    add_role(&server, "", "reader", Type::Read, "a/", "a0");
+    add_role(&server, "", "writer", Type::Write, "w/", "w0");
+    add_user(&server, "", "ann", "ann's", "reader");
+    let grant = pb::AuthUserGrantRoleRequest { user: "ann".into(), role: "writer".into() };
+    assert_eq!(refused(&server, "", "Auth/UserGrantRole", &grant), None);
+    assert_eq!(refused(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    server
+}
+
+fn put(key: &str) -> pb::PutRequest {
+    pb::PutRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+fn txn(op: Op) -> pb::TxnRequest {
+    let success = vec![pb::RequestOp { request: Some(op) }];
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+fn get(key: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+/// Regression tests for authorization vulnerabilities found in other stores.
+#[test]
+fn known_security_holes_are_closed() {
+    let server = guarded();
+    let (root, ann) = (log_in(&server, "root", "root's"), log_in(&server, "ann", "ann's"));
+    let (root, ann) = (&*root.expect("logged in"), &*ann.expect("logged in"));
+    let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
+    assert_eq!(refused(&server, root, "Lease/LeaseGrant", &grant), None);
+    let leased = pb::PutRequest { lease: 7, ..put("secret") };
+    assert_eq!(refused(&server, root, "KV/Put", &leased), None);
+
+    // CVE-2026-33413: some calls did not check permissions at all.
+    let member_list = pb::MemberListRequest::default();
+    assert!(is(refused(&server, "", "Cluster/MemberList", &member_list), EMPTY));
+    let alarm = pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 };
+    assert!(is(refused(&server, "", "Maintenance/Alarm", &pb::AlarmRequest::default()), EMPTY));
+    assert!(is(refused(&server, ann, "Maintenance/Alarm", &alarm), DENIED));
+    assert!(is(refused(&server, "", "Lease/LeaseGrant", &pb::LeaseGrantRequest::default()), EMPTY));
+    let revoke = pb::LeaseRevokeRequest { id: 7 };
+    assert!(is(refused(&server, ann, "Lease/LeaseRevoke", &revoke), DENIED));
+    assert!(is(refused(&server, ann, "KV/Compact", &pb::CompactionRequest::default()), DENIED));
+
+    // CVE-2026-33343: the operations of nested transactions were not checked.
+    for op in [
+        Op::RequestRange(get("secret")),
+        Op::RequestPut(put("secret")),
+        Op::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: "secret".into(),
+            ..Default::default()
+        }),
+    ] {
+        let nested = txn(Op::RequestTxn(txn(op)));
+        assert!(is(refused(&server, ann, "KV/Txn", &nested), DENIED), "{nested:?}");
+    }
+
+    // CVE-2026-44283: in a transaction, a put could return a previous value that the user may not
+    // read, and could use a lease whose other keys the user may not write.
+    for forbidden in
+        [pb::PutRequest { prev_kv: true, ..put("w/1") }, pb::PutRequest { lease: 7, ..put("w/1") }]
+    {
+        assert!(is(refused(&server, ann, "KV/Put", &forbidden), DENIED));
+        assert!(is(refused(&server, ann, "KV/Txn", &txn(Op::RequestPut(forbidden))), DENIED));
+    }
+    assert_eq!(refused(&server, ann, "KV/Txn", &txn(Op::RequestPut(put("w/1")))), None);
+
+    // LeaseTimeToLive listed keys that the user may not read.
+    let time = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+    assert!(is(refused(&server, ann, "Lease/LeaseTimeToLive", &time), DENIED));
+
+    // A permission for an empty range was treated as unbounded.
+    let perm = Permission { perm_type: 0, key: "b".into(), range_end: "b".into() };
+    let grant = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(perm) };
+    let expected = (3, "etcdserver: invalid auth management");
+    assert!(is(refused(&server, root, "Auth/RoleGrantPermission", &grant), expected));
+
+    // GHSA-xg4h-6gfc-h4m8: a user with permission for one key could watch all keys after it.
+    add_role(&server, root, "one", Type::Read, "k", "");
+    add_user(&server, root, "bob", "bob's", "one");
+    let bob = log_in(&server, "bob", "bob's").expect("logged in");
+    let mut stream = Watching::open(&server, &bob);
+    let ranges = [("k", "\0"), ("k", "l"), ("", "\0"), ("k", "")];
+    let reasons = ranges.map(|(key, end)| stream.create(key, end).cancel_reason);
+    assert_eq!(reasons, [DENIED_WATCH, DENIED_WATCH, DENIED_WATCH, ""]);
+}
+
+struct Watching {
+    runtime: tokio::runtime::Runtime,
+    requests: h2::SendStream<Bytes>,
+    /// The pending response headers, until the first message has been read.
+    response: Option<h2::client::ResponseFuture>,
+    body: Option<h2::RecvStream>,
+    pending: BytesMut,
+}
+
+impl Watching {
+    fn open(server: &Server, token: &str) -> Watching {
+        let (port, runtime) = (server.place.client, runtime());
+        let (response, requests) = runtime.block_on(async {
+            let mut send = grpc::connect(port).await.expect("connected");
+            let uri = format!("http://127.0.0.1:{port}/etcdserverpb.Watch/Watch");
+            let head = http::Request::post(uri)
+                .header("content-type", "application/grpc")
+                .header("te", "trailers")
+                .header("token", token);
+            let head = head.body(()).expect("a request");
+            send.send_request(head, false).expect("sent")
+        });
+        let response = Some(response);
+        Watching { runtime, requests, response, body: None, pending: BytesMut::new() }
+    }
+
+    /// Creates a watcher and returns the response.
+    fn create(&mut self, key: &str, range_end: &str) -> pb::WatchResponse {
+        let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+        let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        self.requests.send_data(frame(0, &request.encode_to_vec()), false).expect("sent");
+        self.receive()
+    }
+
+    fn receive(&mut self) -> pb::WatchResponse {
+        let Watching { runtime, response, body, pending, .. } = self;
+        runtime.block_on(async {
+            if let Some(response) = response.take() {
+                *body = Some(response.await.expect("a response").into_body());
+            }
+            let body = body.as_mut().expect("it came with the response");
+            loop {
+                if let Some((&[_, a, b, c, d], rest)) = pending.split_first_chunk()
+                    && rest.len() >= u32::from_be_bytes([a, b, c, d]) as usize
+                {
+                    let len = u32::from_be_bytes([a, b, c, d]) as usize;
+                    let message = pending.split_to(5 + len).split_off(5);
+                    return pb::WatchResponse::decode(message).expect("a response");
+                }
+                let chunk = tokio::time::timeout(common::PATIENCE, body.data()).await;
+                let chunk = chunk.expect("in time").expect("open").expect("a chunk");
+                pending.extend_from_slice(&chunk);
+            }
+        })
+    }
+}
+
+/// etcd checks permissions only when a watcher is created. cored cancels a watcher when its client
+/// may no longer read the keys. The other watchers of the stream continue.
+#[test]
+fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
+    let server = guarded();
+    let root = &*log_in(&server, "root", "root's").expect("logged in");
+    add_role(&server, root, "more", Type::Read, "m/", "m0");
+    add_user(&server, root, "bob", "bob's", "more");
+    let grant = pb::AuthUserGrantRoleRequest { user: "bob".into(), role: "reader".into() };
+    assert_eq!(refused(&server, root, "Auth/UserGrantRole", &grant), None);
+
+    let mut stream = Watching::open(&server, &log_in(&server, "bob", "bob's").expect("logged in"));
+    let (more, a) = (stream.create("m/", "m0"), stream.create("a/", "a0"));
+    assert!(!more.canceled && !a.canceled);
+    let revoke = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "more".into() };
+    assert_eq!(refused(&server, root, "Auth/UserRevokeRole", &revoke), None);
+    assert_eq!(refused(&server, root, "KV/Put", &put("m/1")), None);
+    assert_eq!(refused(&server, root, "KV/Put", &put("a/1")), None);
+    let ended = stream.receive();
+    assert!(ended.canceled && ended.watch_id == more.watch_id && ended.events.is_empty());
+    assert_eq!(ended.cancel_reason, DENIED_WATCH);
+    let event = stream.receive();
+    assert_eq!((event.watch_id, event.events.len()), (a.watch_id, 1));
+
+    // Changing the password closes all streams that were opened with the old one.
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "bob".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    assert_eq!(refused(&server, root, "Auth/UserChangePassword", &change), None);
+    assert!(stream.receive().canceled);
+}
+
+/// CVE-2018-16886 and CVE-2020-15136, where the gateway took the user from a certificate, are
+/// covered by `tests/clients/tls`.
+#[test]
+fn the_json_gateway_accepts_tokens() {
+    let server = guarded();
+    let (status, answer) = server.call("/v3/kv/range", &json!({"key": b64("a/1")}));
+    assert_eq!((status, answer["message"].as_str()), (400, Some(EMPTY.1)));
+    let login = json!({"name": "ann", "password": "ann's"});
+    let (status, answer) = server.call("/v3/auth/authenticate", &login);
+    assert_eq!(status, 200);
+    let token = answer["token"].as_str().expect("a token");
+    for (authorization, expected) in
+        [(token.to_owned(), 200), (format!("Bearer {token}"), 200), (format!("{token}x"), 401)]
+    {
+        let body = json!({"key": b64("a/1")}).to_string();
+        let mut http = server.http();
+        let head = format!(
+            "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\nauthorization: {authorization}\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        std::io::Write::write_all(http.stream.get_mut(), head.as_bytes()).expect("sent");
+        assert_eq!(http.response().expect("a response").status, expected, "{authorization}");
+    }
+
+    // These pages expose other users' keys and addresses, so only root may read them.
+    let root = log_in(&server, "root", "root's").expect("logged in");
+    for path in ["/debug/hot", "/debug/slow", "/debug/pprof/profile?seconds=1"] {
+        for (authorization, expected) in
+            [("", 400), ("wrong", 401), (token, 403), (&format!("Bearer {root}"), 200)]
+        {
+            let mut http = server.http();
+            let header = format!("authorization: {authorization}\r\n");
+            let header = if authorization.is_empty() { "" } else { &header };
+            let head = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{header}\r\n");
+            std::io::Write::write_all(http.stream.get_mut(), head.as_bytes()).expect("sent");
+            let response = http.response().expect("a response");
+            assert_eq!(response.status, expected, "{path} {authorization}");
+            if path.ends_with("hot") {
+                assert_eq!(response.text().contains(&b64("a/1")), expected == 200);
+            }
+        }
+    }
+}
+
+/// CVE-2021-28235: the log contained the password of an Authenticate request.
+#[test]
+fn secrets_never_appear_in_files_or_logs() {
+    let secrets = ["planted-root", "planted-ann", "planted-later", "planted-wrong"];
+    let log = common::directory();
+    let log = log.path().join("log");
+    let options = |command: &mut std::process::Command| {
+        let log = log.to_str().expect("a path");
+        let outputs = format!("stderr,{log}");
+        command.args(["--bcrypt-cost", "4", "--log-level", "debug", "--log-outputs", &outputs]);
+    };
+    let mut server = Server::start_with(options);
+    add_user(&server, "", "root", secrets[0], "root");
+    assert_eq!(refused(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    let root = &*log_in(&server, "root", secrets[0]).expect("logged in");
+    add_user(&server, root, "ann", secrets[1], "root");
+    let ann = log_in(&server, "ann", secrets[1]).expect("logged in");
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "ann".into(),
+        password: secrets[2].into(),
+        ..Default::default()
+    };
+    assert_eq!(refused(&server, root, "Auth/UserChangePassword", &change), None);
+    assert!(is(log_in(&server, "ann", secrets[3]).err(), FAILED));
+    assert!(is(log_in(&server, secrets[3], secrets[3]).err(), FAILED));
+    // Users are stored in the WAL at first, and in a checkpoint after the defragmentation.
+    search(&server, &log, &secrets, &[root, &ann]);
+    assert_eq!(refused(&server, root, "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
+    search(&server, &log, &secrets, &[root, &ann]);
+
+    // After a crash, users and passwords still exist, but tokens do not.
+    server.process.kill();
+    server.start_again_with(options);
+    let invalid = (16, "etcdserver: invalid auth token");
+    assert!(is(refused(&server, root, "KV/Put", &put("a")), invalid));
+    assert!(is(log_in(&server, "ann", secrets[1]).err(), FAILED));
+    let ann = log_in(&server, "ann", secrets[2]).expect("logged in");
+    assert_eq!(refused(&server, &ann, "KV/Put", &put("a")), None);
+    search(&server, &log, &secrets, &[root, &ann]);
+    server.stop();
+    search(&server, &log, &secrets, &[root, &ann]);
+}
+
+#[test]
+fn secret_flags_never_appear_on_http_pages_or_in_logs() {
+    let secret = "planted-mark";
+    let server = Server::start_with(|command| {
+        command.args(["--discovery-password", secret, "--log-level=debug", "--enable-pprof"]);
+        command
+            .env("ETCD_DISCOVERY_USER", format!("ann:{secret}"))
+            .env("ETCD_ROOT_PASSWORD", secret);
+    });
+    for path in [
+        "/",
+        "/health",
+        "/readyz?verbose",
+        "/version",
+        "/metrics",
+        "/debug/vars",
+        "/debug/hot",
+        "/debug/slow",
+        "/debug/pprof/cmdline",
+        "/debug/pprof/profile?seconds=1",
+    ] {
+        let page = server.http().request("GET", path, b"").expect("a response").text();
+        assert!(!page.contains(secret), "{path}: {page}");
+        assert!(path != "/debug/vars" || page.contains("--discovery-password"), "{page}");
+    }
+    let output = server.process.output.text();
+    assert!(output.contains("ETCD_DISCOVERY_USER") && !output.contains(secret), "{output}");
+}
+
+/// Panics if a secret is in the data directory, in the log or in the server's output, as text or as
+/// base64.
+fn search(server: &Server, log: &Path, secrets: &[&str], tokens: &[&str]) {
+    let mut forms = Vec::new();
+    for secret in secrets.iter().chain(tokens) {
+        forms.push(secret.to_string());
+        // A secret's base64 encoding depends on its alignment within the surrounding bytes, so
+        // there are three variants.
+        forms.extend((0..3).map(|skip| {
+            let whole = (secret.len() - skip) / 3 * 3;
+            BASE64_STANDARD_NO_PAD.encode(&secret.as_bytes()[skip..skip + whole])
+        }));
+    }
+    let output = server.process.output.text();
+    assert!(forms.iter().all(|form| !output.contains(form)), "{output}");
+    let patterns = log.with_file_name("patterns");
+    let found = |patterns_text: &str| {
+        std::fs::write(&patterns, patterns_text).expect("written");
+        let mut grep = std::process::Command::new("grep");
+        grep.arg("-raoFf").arg(&patterns).arg(log).arg(server.place.data());
+        String::from_utf8_lossy(&grep.output().expect("grep runs").stdout).into_owned()
+    };
+    assert_eq!(found(&forms.join("\n")), "");
+    // Check that the search works: it must find the password hashes.
+    assert!(found("$2a$04$").contains("$2a$04$"));
+}

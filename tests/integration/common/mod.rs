@@ -1,0 +1,411 @@
+//! The test harness: runs the real binary with its own directory and free ports, and provides small
+//! JSON/HTTP and gRPC clients. Tests rely only on flags, the readiness log line, signals and exit
+//! codes.
+//!
+//! `CORED_TEST_BINARY=/path/to/etcd` runs the same tests against another server. If they fail there
+//! too, the expectation is wrong.
+//!
+//! In each test, every second server runs without io_uring. `CORED_TEST_IO=uring` or `threads`
+//! selects one way for all.
+
+pub mod attack;
+pub mod certificates;
+pub mod client;
+pub mod cluster;
+pub mod dns;
+pub mod failing_disk;
+pub mod grpc;
+pub mod history;
+pub mod http;
+pub mod network;
+pub mod probe;
+pub mod seccomp;
+pub mod workload;
+pub mod writers;
+
+use std::cell::Cell;
+use std::io::{BufRead, BufReader, Read};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+pub use http::Http;
+
+/// The timeout for a server to start, stop or respond.
+pub const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Part of the log line that reports readiness.
+pub const READY: &str = "ready to serve client requests";
+
+pub fn binary() -> PathBuf {
+    std::env::var_os("CORED_TEST_BINARY").map_or(env!("CARGO_BIN_EXE_cored").into(), PathBuf::from)
+}
+
+/// Reports that this test is skipped because it `needs` something. Writes to stderr directly, since
+/// `println!` is only shown for failed tests.
+pub fn left_out(needs: &str) {
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
+    let _ = std::io::Write::write_fmt(
+        &mut std::io::stderr(),
+        format_args!("left out: {test} needs {needs}\n"),
+    );
+}
+
+/// Whether the tests run against a server other than cored.
+pub fn stand_in() -> bool {
+    std::env::var_os("CORED_TEST_BINARY").is_some()
+}
+
+/// The etcd binary: `CORED_TEST_ETCD`, or the one built by `tests/clients/run`. Panics if there is
+/// none, so callers need `#[ignore = "needs an etcd"]`; `.ci/run` runs them after that build.
+pub fn etcd() -> PathBuf {
+    let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
+    let etcd = std::env::var_os("CORED_TEST_ETCD").map_or_else(built, PathBuf::from);
+    assert!(etcd.is_file(), "no etcd at {}: see CORED_TEST_ETCD", etcd.display());
+    etcd
+}
+
+/// Reads a number from the environment, for making a test run longer, or returns `default`.
+pub fn count(name: &str, default: usize) -> usize {
+    match std::env::var(name) {
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
+        Err(_) => default,
+    }
+}
+
+/// A free port below the kernel's ephemeral port range.
+pub fn free_port() -> u16 {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    let start = 10_000 + (std::process::id() as u16).wrapping_mul(37) % 20_000;
+    for _ in 0..2_000 {
+        let step = NEXT.fetch_add(1, Ordering::Relaxed);
+        let port = 10_000 + (start - 10_000 + step) % 20_000;
+        // Bind without listening. A child that another test is spawning shares the socket until its
+        // `exec`, and a listening socket would keep the server from binding the port.
+        let probe = tokio::net::TcpSocket::new_v4().expect("a socket");
+        probe.set_reuseaddr(true).expect("a socket");
+        if probe.bind(([127, 0, 0, 1], port).into()).is_ok() {
+            return port;
+        }
+    }
+    panic!("2,000 ports in a row are taken");
+}
+
+/// A temporary directory on a real disk. The usual temporary directory may be a tmpfs, where
+/// O_DIRECT does not work.
+pub fn directory() -> tempfile::TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory")
+}
+
+/// The captured stdout and stderr of a process.
+#[derive(Clone, Default)]
+pub struct Output(Arc<(Mutex<Printed>, Condvar)>);
+
+#[derive(Default)]
+struct Printed {
+    text: String,
+    open: usize,
+}
+
+impl Output {
+    /// Drains a pipe on a new thread, so that the process never blocks on it.
+    fn follow(&self, pipe: impl Read + Send + 'static) {
+        self.0.0.lock().unwrap().open += 1;
+        let output = self.clone();
+        std::thread::spawn(move || {
+            let mut pipe = BufReader::new(pipe);
+            let mut line = Vec::new();
+            while pipe.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
+                output.0.0.lock().unwrap().text.push_str(&String::from_utf8_lossy(&line));
+                output.0.1.notify_all();
+                line.clear();
+            }
+            output.0.0.lock().unwrap().open -= 1;
+            output.0.1.notify_all();
+        });
+    }
+
+    pub fn text(&self) -> String {
+        self.0.0.lock().unwrap().text.clone()
+    }
+
+    /// Waits until the output after byte `from` contains `part`. Returns false on timeout, or if
+    /// the process closes its output first.
+    pub fn wait_for(&self, part: &str, from: usize) -> bool {
+        let deadline = Instant::now() + PATIENCE;
+        let mut printed = self.0.0.lock().unwrap();
+        loop {
+            if printed.text[from..].contains(part) {
+                return true;
+            }
+            let left = deadline.saturating_duration_since(Instant::now());
+            if printed.open == 0 || left.is_zero() {
+                return false;
+            }
+            printed = self.0.1.wait_timeout(printed, left).unwrap().0;
+        }
+    }
+
+    fn wait_for_end(&self) {
+        let mut printed = self.0.0.lock().unwrap();
+        while printed.open > 0 {
+            printed = self.0.1.wait(printed).unwrap();
+        }
+    }
+}
+
+/// A child process with captured output. It is killed on drop.
+pub struct Process {
+    pub child: Child,
+    pub output: Output,
+}
+
+impl Process {
+    pub fn spawn(command: &mut Command) -> Process {
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("the server's binary starts");
+        let output = Output::default();
+        output.follow(child.stdout.take().expect("piped"));
+        output.follow(child.stderr.take().expect("piped"));
+        Process { child, output }
+    }
+
+    /// Waits for the process to exit, and returns its status and output. Kills it and panics on
+    /// timeout.
+    pub fn end(&mut self) -> (ExitStatus, String) {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
+                self.output.wait_for_end();
+                return (status, self.output.text());
+            }
+            if Instant::now() > deadline {
+                self.kill();
+                panic!("the process did not exit; it printed:\n{}", self.output.text());
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+
+    pub fn signal(&self, signal: i32) {
+        send(signal, &self.child);
+    }
+
+    /// The process's resident memory, excluding mapped files.
+    pub fn anonymous_bytes(&self) -> u64 {
+        status_bytes(self.child.id(), "RssAnon")
+    }
+
+    /// Sends SIGKILL and reaps the process.
+    pub fn kill(&mut self) {
+        self.child.kill().expect("a child can be killed");
+        self.child.wait().expect("a killed child exits");
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Sends a signal to a child that has not been reaped.
+pub fn send(signal: i32, to: &Child) {
+    // SAFETY: a plain system call. The child has not been reaped, so its PID cannot have been
+    // reused.
+    assert_eq!(unsafe { libc::kill(to.id().cast_signed(), signal) }, 0, "signal {signal}");
+}
+
+/// A server's binary, directory and ports, which stay the same across restarts.
+pub struct Place {
+    pub binary: PathBuf,
+    pub directory: tempfile::TempDir,
+    pub client: u16,
+    pub peer: u16,
+}
+
+impl Place {
+    /// A new directory and free ports.
+    pub fn new() -> Place {
+        Place::in_directory(directory())
+    }
+
+    /// An existing directory and free ports.
+    pub fn in_directory(directory: tempfile::TempDir) -> Place {
+        Place { binary: binary(), directory, client: free_port(), peer: free_port() }
+    }
+
+    pub fn data(&self) -> PathBuf {
+        self.directory.path().join("data.etcd")
+    }
+
+    /// The directory that holds all of the member's state.
+    pub fn member(&self) -> PathBuf {
+        self.data().join("member")
+    }
+
+    /// The command that starts the server.
+    pub fn command(&self) -> Command {
+        command_of(&self.binary, &self.data(), self.client, self.peer)
+    }
+}
+
+/// The command for a server with this data directory and these ports.
+pub fn command(data: &Path, client: u16, peer: u16) -> Command {
+    command_of(&binary(), data, client, peer)
+}
+
+fn command_of(binary: &Path, data: &Path, client: u16, peer: u16) -> Command {
+    let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+    let mut command = Command::new(binary);
+    command.env_clear().args(["--name", "under-test", "--data-dir"]).arg(data).args([
+        "--listen-client-urls",
+        &client,
+        "--advertise-client-urls",
+        &client,
+        "--listen-peer-urls",
+        &peer,
+        "--initial-advertise-peer-urls",
+        &peer,
+        "--initial-cluster",
+        &format!("under-test={peer}"),
+    ]);
+    if !stand_in() {
+        command.env("CORED_IO", io());
+    }
+    command
+}
+
+/// The value of `CORED_IO` for the next server of this test.
+fn io() -> String {
+    // Each test has its own thread, whose name picks the first value, so a given test is
+    // deterministic.
+    fn of_name() -> usize {
+        std::thread::current().name().unwrap_or_default().bytes().map(usize::from).sum()
+    }
+    thread_local!(static SERVERS: Cell<usize> = Cell::new(of_name()));
+    let number = SERVERS.replace(SERVERS.get() + 1);
+    let in_turn = || ["auto", "threads"][number % 2].to_owned();
+    std::env::var("CORED_TEST_IO").unwrap_or_else(|_| in_turn())
+}
+
+/// A running server. It is killed on drop.
+pub struct Server {
+    pub place: Place,
+    pub process: Process,
+}
+
+impl Server {
+    /// Starts a new server and waits until it is ready.
+    pub fn start() -> Server {
+        Server::start_with(|_| ())
+    }
+
+    /// Like [`Server::start`], with a modified command.
+    pub fn start_with(change: impl FnOnce(&mut Command)) -> Server {
+        Server::start_in(Place::new(), change)
+    }
+
+    /// Like [`Server::start_with`], with a given directory and ports.
+    pub fn start_in(place: Place, change: impl FnOnce(&mut Command)) -> Server {
+        let process = launch(&place, change);
+        Server { place, process }
+    }
+
+    /// Kills the process and restarts it.
+    pub fn crash(&mut self) {
+        self.process.kill();
+        self.process = launch(&self.place, |_| ());
+    }
+
+    /// Stops the server with SIGTERM. Returns exit status and output.
+    pub fn stop(&mut self) -> (ExitStatus, String) {
+        self.process.signal(libc::SIGTERM);
+        self.process.end()
+    }
+
+    /// Restarts the server after [`Server::stop`] or a kill.
+    pub fn start_again(&mut self) {
+        self.start_again_with(|_| ());
+    }
+
+    /// Like [`Server::start_again`], with a modified command.
+    pub fn start_again_with(&mut self, change: impl FnOnce(&mut Command)) {
+        self.process = launch(&self.place, change);
+    }
+
+    pub fn address(&self) -> (&'static str, u16) {
+        ("127.0.0.1", self.place.client)
+    }
+
+    pub fn http(&self) -> Http {
+        Http::connect(self.place.client)
+    }
+
+    pub fn socket(&self) -> TcpStream {
+        http::socket(self.place.client)
+    }
+
+    /// Calls a method of the JSON gateway on a new connection. Returns status and body.
+    pub fn call(&self, path: &str, body: &Value) -> (u16, Value) {
+        self.http().call(path, body).expect("a response")
+    }
+
+    /// Writes a key and returns the revision.
+    pub fn put(&self, key: &str, value: &str) -> i64 {
+        self.http().put(key, value).expect("a response").expect("a put is accepted")
+    }
+
+    pub fn get(&self, key: &str) -> Option<String> {
+        self.http().get(key).expect("a response")
+    }
+
+    /// Asserts that the server is running and serves a new connection. Panics with its log
+    /// otherwise.
+    pub fn assert_serves(&mut self) {
+        if let Some(status) = self.process.child.try_wait().expect("a child") {
+            panic!("the server exited ({status}):\n{}", self.process.output.text());
+        }
+        self.put("tests/serves", "yes");
+        assert_eq!(self.get("tests/serves").as_deref(), Some("yes"));
+    }
+
+    /// The process's peak resident memory.
+    pub fn peak_memory_bytes(&self) -> u64 {
+        status_bytes(self.process.child.id(), "VmHWM")
+    }
+
+    /// The process's current resident memory.
+    pub fn memory_bytes(&self) -> u64 {
+        status_bytes(self.process.child.id(), "VmRSS")
+    }
+}
+
+/// A value in kilobytes from `/proc/PID/status`, as bytes.
+fn status_bytes(pid: u32, name: &str) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the server runs");
+    let line = text.lines().find_map(|line| line.strip_prefix(name)).expect("the field exists");
+    let number = line.trim_start_matches(':').trim().trim_end_matches(" kB");
+    number.parse::<u64>().expect("a number") << 10
+}
+
+fn launch(place: &Place, change: impl FnOnce(&mut Command)) -> Process {
+    let mut command = place.command();
+    change(&mut command);
+    let mut process = Process::spawn(&mut command);
+    if !process.output.wait_for(READY, 0) {
+        process.kill();
+        panic!("the server did not become ready:\n{}", process.output.text());
+    }
+    process
+}

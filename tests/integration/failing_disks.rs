@@ -1,0 +1,242 @@
+//! A member whose disk stalls or is very slow. The other members carry on, and the member reports
+//! the problem.
+//!
+//! The `fsfreeze` test needs root and a loop device, and is skipped without them. The other tests
+//! delay one process's system calls, which needs no privileges.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use cored_engine::checkpoint_format::Manifest;
+use serde_json::{Value, json};
+
+use crate::common;
+use crate::common::cluster::{Cluster, wait_until};
+use crate::common::failing_disk::{Disk, Health};
+use crate::common::http::Http;
+use crate::common::writers::Writers;
+
+/// The longest acceptable gap between writes. It is 1.1 s on an idle machine.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+fn transfer(cluster: &Cluster, to: usize) {
+    let leader = cluster.leader(&[0, 1, 2]);
+    if leader != to {
+        let body = json!({ "targetID": cluster.id(to).to_string() });
+        let answer = cluster.call(leader, "/v3/maintenance/transfer-leadership", &body);
+        assert_eq!(answer.0, 200, "{answer:?}");
+        wait_until("it leads", || cluster.leader(&[0, 1, 2]) == to);
+    }
+}
+
+/// Restarts member 0 with disk fault injection, and transfers leadership to `leader`.
+fn restart_with_failing_disk(cluster: &mut Cluster, leader: usize) -> Disk {
+    cluster.members[0].process.signal(libc::SIGTERM);
+    let (status, log) = cluster.members[0].process.end();
+    assert!(status.success(), "{log}");
+    let mut disk = None;
+    let data = cluster.members[0].place.data();
+    cluster.start_again_with(0, |command| disk = Some(Disk::of(command, &data)));
+    cluster.wait_ready(0);
+    transfer(cluster, leader);
+    disk.expect("just created")
+}
+
+fn page(cluster: &Cluster, at: usize, path: &str) -> (u16, String) {
+    let mut http = Http::connect(cluster.members[at].place.client);
+    let answer = http.request("GET", path, b"").expect("a response");
+    (answer.status, String::from_utf8_lossy(&answer.body).into_owned())
+}
+
+/// Checks failover while the disk of member 0, the leader, is stalled between the two callbacks.
+fn check_stalled_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce()) {
+    let writers = Writers::start(cluster.ports());
+    writers.wait_for(200);
+    writers.measure();
+    hang();
+    let began = Instant::now();
+    writers.wait_for(200);
+    let (longest, failed) = writers.measured();
+    println!("the leader's disk stalls: {longest:?} without a write, {failed} failed");
+    assert_ne!(cluster.leader(&[1, 2]), 0);
+    assert!(longest < PAUSE_MAX, "{longest:?}");
+    // The member is alive and reports the problem.
+    let (status, text) = page(cluster, 0, "/readyz");
+    assert!(
+        status == 503 && text.starts_with("[-]disk_write failed: a write to the disk"),
+        "{text}"
+    );
+    assert_eq!(page(cluster, 0, "/health").0, 503);
+    assert_eq!(page(cluster, 0, "/livez").0, 200);
+    let (_, metrics) = page(cluster, 0, "/metrics");
+    let unfinished = metrics.lines().find_map(|line| {
+        line.strip_prefix("cored_wal_unfinished_write_seconds ")?.parse::<f64>().ok()
+    });
+    assert!(unfinished.is_some_and(|seconds| seconds >= 1.0), "{unfinished:?}");
+    while began.elapsed() < Duration::from_secs(3) {
+        writers.wait_for(100);
+    }
+    let put = Http::connect(cluster.members[0].place.client).put("waits", "for the disk");
+    put.expect("a response").expect_err("this member cannot apply it");
+    wait_until("the page of slow requests blames the disk", || {
+        let slow: Value = serde_json::from_str(&page(cluster, 0, "/debug/slow").1).expect("JSON");
+        let mut requests = slow["requests"].as_array().expect("a list").iter();
+        requests.any(|request| request["disk_ms"].as_f64().is_some_and(|ms| ms > 500.0))
+    });
+    let (longest, failed) = writers.measured();
+    println!("after {:?}: {longest:?} without a write, {failed} failed", began.elapsed());
+    assert!(longest < PAUSE_MAX, "{longest:?}");
+    end();
+    let output = &cluster.members[0].process.output;
+    assert!(output.wait_for("the disk works again", 0));
+    assert_eq!(output.text().matches("the disk hangs").count(), 1);
+    writers.wait_for(200);
+    cluster.leader(&[0, 1, 2]);
+    cluster.wait_equal();
+    writers.end(cluster, &[0, 1, 2]);
+}
+
+#[test]
+fn leadership_moves_when_the_leaders_disk_stalls() {
+    let mut cluster = Cluster::start();
+    let disk = restart_with_failing_disk(&mut cluster, 0);
+    check_stalled_leader(&cluster, || disk.set(Health::Hanging), || disk.set(Health::Sound));
+}
+
+#[test]
+fn leadership_moves_when_the_leaders_disk_is_slow() {
+    let mut cluster = Cluster::start();
+    let disk = restart_with_failing_disk(&mut cluster, 0);
+    let writers = Writers::start(cluster.ports());
+    writers.wait_for(200);
+    disk.set(Health::Slow);
+    let began = Instant::now();
+    wait_until("another member leads", || cluster.leader(&[0, 1, 2]) != 0);
+    println!("another member leads after {:?}", began.elapsed());
+    writers.measure();
+    writers.wait_for(500);
+    assert_ne!(cluster.leader(&[0, 1, 2]), 0);
+    disk.set(Health::Sound);
+    cluster.wait_equal();
+    writers.end(&cluster, &[0, 1, 2]);
+}
+
+#[test]
+fn writes_continue_while_a_followers_disk_is_stalled_or_slow() {
+    if common::stand_in() {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    let disk = restart_with_failing_disk(&mut cluster, 1);
+    let writers = Writers::patient(cluster.ports()[1..].to_vec());
+    writers.wait_for(200);
+    writers.measure();
+    disk.set(Health::Hanging);
+    wait_until("it is not ready", || {
+        page(&cluster, 0, "/readyz").1.contains("[-]disk_write failed")
+    });
+    writers.wait_for(200);
+    assert_eq!(page(&cluster, 1, "/readyz").0, 200);
+    disk.set(Health::Slow);
+    assert!(cluster.members[0].process.output.wait_for("the disk works again", 0));
+    writers.wait_for(500);
+    let (longest, failed) = writers.measured();
+    println!("a follower's disk stalls, then is slow: {longest:?} without a write");
+    assert!(longest < PAUSE_MAX, "{longest:?}");
+    assert_eq!((failed, cluster.leader(&[1, 2])), (0, 1));
+    disk.set(Health::Sound);
+    cluster.wait_equal();
+    writers.end(&cluster, &[0, 1, 2]);
+}
+
+/// Changes a value in the latest checkpoint of a data directory, and updates the checksum to match.
+fn falsify(data: &Path, value: &[u8]) {
+    let files = fs::read_dir(data.join("member/checkpoint")).expect("readable");
+    let files = files.map(|entry| entry.expect("readable").path());
+    let path = files.filter(|path| path.extension().is_some_and(|it| it == "manifest")).max();
+    let path = path.expect("a checkpoint");
+    let mut manifest = Manifest::decode(&fs::read(&path).expect("readable")).expect("sound");
+    let [block] = &mut manifest.blocks[..] else { panic!("not one block") };
+    let blocks = path.with_file_name(format!("{:012}.blocks", block.file));
+    let mut file = fs::read(&blocks).expect("readable");
+    let bytes = &mut file[block.offset as usize..][..block.len as usize];
+    let place = bytes.windows(value.len()).position(|it| it == value).expect("the value");
+    bytes[place] ^= 1;
+    block.crc = crc32c::crc32c(bytes);
+    fs::write(blocks, file).expect("writable");
+    fs::write(path, manifest.encode()).expect("writable");
+}
+
+/// Faulty RAM or a bug can cause this. The flag only shortens the check interval from one minute.
+#[test]
+fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
+    if common::stand_in() {
+        return;
+    }
+    let mut cluster =
+        Cluster::start_with("http", |_| vec!["--compact-hash-check-time=100ms".into()]);
+    let put = Http::connect(cluster.members[0].place.client).put("a", "the right value");
+    let revision = put.expect("a response").expect("a put");
+    assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
+    cluster.members[0].process.signal(libc::SIGTERM);
+    cluster.members[0].process.end();
+    falsify(&cluster.members[0].place.data(), b"the right value");
+    cluster.start_again(0);
+    cluster.wait_ready(0);
+    assert_eq!(cluster.call(1, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
+    // Until both healthy members have compacted there is no majority, so an alarm for member ID 0
+    // may come first.
+    let expected = json!({ "memberID": cluster.id(0).to_string(), "alarm": "CORRUPT" });
+    wait_until("the alarm names this member", || {
+        let (_, answer) = cluster.call(1, "/v3/maintenance/alarm", &json!({}));
+        answer["alarms"].as_array().is_some_and(|all| all.contains(&expected))
+    });
+}
+
+/// A small file system that can be frozen. It is unmounted on drop.
+struct FileSystem {
+    at: PathBuf,
+    _image: tempfile::TempDir,
+}
+
+impl FileSystem {
+    /// `None` without root and loop devices.
+    fn new() -> Option<FileSystem> {
+        let directory = common::directory();
+        let (image, at) = (directory.path().join("image"), directory.path().join("disk"));
+        fs::File::create(&image).expect("created").set_len(1 << 30).expect("its size");
+        fs::create_dir(&at).expect("created");
+        let made = runs(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image))
+            && runs(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
+        made.then_some(FileSystem { at, _image: directory })
+    }
+
+    fn freeze(&self, on: bool) -> bool {
+        runs(Command::new("fsfreeze").arg(if on { "-f" } else { "-u" }).arg(&self.at))
+    }
+}
+
+impl Drop for FileSystem {
+    fn drop(&mut self) {
+        self.freeze(false);
+        runs(Command::new("umount").arg("-l").arg(&self.at));
+    }
+}
+
+fn runs(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
+}
+
+#[test]
+fn leadership_moves_when_the_leaders_file_system_is_frozen() {
+    let Some(disk) = FileSystem::new() else {
+        return common::left_out("root and loop devices");
+    };
+    let data = disk.at.join("data.etcd").to_str().expect("text").to_owned();
+    let flags = |at| if at == 0 { vec![format!("--data-dir={data}")] } else { Vec::new() };
+    let cluster = Cluster::start_with("http", flags);
+    transfer(&cluster, 0);
+    check_stalled_leader(&cluster, || assert!(disk.freeze(true)), || assert!(disk.freeze(false)));
+}

@@ -1,0 +1,315 @@
+//! A small file system is filled by clients or by another process. No acknowledged write is lost,
+//! new data is rejected while there is no space, deletions still work, and writes resume once space
+//! is freed. In a cluster, the other members carry on.
+//!
+//! Needs root for `mount`, and an otherwise idle disk, because client timeouts limit how long a
+//! checkpoint may take.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::common;
+use crate::common::cluster::Cluster;
+use crate::common::http::{b64, number, text};
+use crate::common::{Http, Place, Server};
+
+const DISK_BYTES: u64 = 768 << 20;
+const WRITERS: usize = 4;
+const VALUE_BYTES: usize = 64 << 10;
+
+/// The server checks for space every five seconds. If it rejects writes for longer than this, the
+/// disk is really full.
+const STAYS_FULL: Duration = Duration::from_secs(8);
+
+/// The deadline for a member to exit after using up its reserve. Its log waits 30 s for space.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Acknowledged keys with their revisions.
+type Known = Mutex<BTreeMap<String, i64>>;
+
+/// A small file system, unmounted on drop.
+struct Disk {
+    at: PathBuf,
+    _image: tempfile::TempDir,
+}
+
+impl Disk {
+    fn new() -> Disk {
+        let directory = common::directory();
+        let (image, at) = (directory.path().join("image"), directory.path().join("disk"));
+        fs::File::create(&image).expect("created").set_len(DISK_BYTES).expect("its size");
+        fs::create_dir(&at).expect("created");
+        run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image));
+        run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
+        Disk { at, _image: directory }
+    }
+
+    /// Fills the disk to the last block, as another process might.
+    fn fill(&self) {
+        let mut options = fs::OpenOptions::new();
+        let mut file = options.append(true).create(true).open(self.other_file()).expect("created");
+        for piece in [1 << 20, 4096] {
+            while file.write_all(&vec![7; piece]).and_then(|()| file.sync_all()).is_ok() {}
+        }
+    }
+
+    fn other_file(&self) -> PathBuf {
+        self.at.join("other-file")
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        run(Command::new("umount").arg("-l").arg(&self.at));
+    }
+}
+
+fn run(command: &mut Command) {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}; it needs root and loop devices");
+}
+
+fn flags(command: &mut Command) {
+    command.args(["--cores", "2", "--checkpoint-wal-bytes", "67108864"]);
+}
+
+fn start(disk: &Disk) -> Server {
+    let directory = tempfile::tempdir_in(&disk.at).expect("a directory");
+    Server::start_in(Place::in_directory(directory), flags)
+}
+
+fn value(key: &str) -> String {
+    let mut value = key.repeat(VALUE_BYTES / key.len() + 1);
+    value.truncate(VALUE_BYTES);
+    value
+}
+
+/// Writes new keys until the server persistently rejects them. Adds the acknowledged keys to
+/// `known`.
+fn put_until_full(server: &Server, round: &str, known: &Known) {
+    std::thread::scope(|scope| {
+        for writer in 0..WRITERS {
+            scope.spawn(move || {
+                let mut http = server.http();
+                let (mut accepted, mut n) = (Instant::now(), 0);
+                while accepted.elapsed() < STAYS_FULL {
+                    let key = format!("{round}/{writer}/{n:06}");
+                    match http.put(&key, &value(&key)).expect("a response") {
+                        Ok(revision) => {
+                            known.lock().unwrap().insert(key, revision);
+                            (accepted, n) = (Instant::now(), n + 1);
+                        }
+                        Err(refusal) => {
+                            assert_no_space(&refusal);
+                            std::thread::sleep(Duration::from_millis(20));
+                        }
+                    }
+                }
+            });
+        }
+    });
+}
+
+fn assert_no_space(refusal: &Value) {
+    assert_eq!(refusal["message"], "etcdserver: mvcc: database space exceeded", "{refusal}");
+}
+
+/// Checks that every acknowledged key has its value and revision.
+fn assert_all_there(server: &Server, known: &Known) {
+    let mut http = server.http();
+    for (key, revision) in known.lock().unwrap().iter() {
+        let (status, answer) =
+            http.call("/v3/kv/range", &json!({"key": b64(key)})).expect("a response");
+        assert_eq!(status, 200, "{key}: {answer}");
+        let found = &answer["kvs"][0];
+        assert_eq!(number(&found["mod_revision"]), *revision, "{key}");
+        assert_eq!(text(&found["value"]), value(key), "{key}");
+    }
+}
+
+fn call(server: &Server, path: &str, body: &Value) -> Value {
+    let (status, answer) = server.call(path, body);
+    assert_eq!(status, 200, "{path}: {answer}");
+    answer
+}
+
+fn is_raised(server: &Server) -> bool {
+    let answer = call(server, "/v3/maintenance/alarm", &json!({"action": "GET"}));
+    answer["alarms"][0]["alarm"] == "NOSPACE"
+}
+
+fn disarm(server: &Server) {
+    let answer = call(server, "/v3/maintenance/alarm", &json!({"action": "GET"}));
+    let member = &answer["alarms"][0]["memberID"];
+    let body = json!({"action": "DEACTIVATE", "memberID": member, "alarm": "NOSPACE"});
+    call(server, "/v3/maintenance/alarm", &body);
+}
+
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + 2 * common::PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn kill_and_start(server: &mut Server) {
+    server.process.kill();
+    server.start_again_with(flags);
+}
+
+fn reserve(server: &Server) -> PathBuf {
+    server.place.member().join("reserve")
+}
+
+fn delete_key(http: &mut Http, key: &str) -> i64 {
+    let (status, answer) =
+        http.call("/v3/kv/deleterange", &json!({"key": b64(key)})).expect("a response");
+    assert_eq!(status, 200, "{answer}");
+    assert_eq!(number(&answer["deleted"]), 1, "{key}");
+    number(&answer["header"]["revision"])
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
+    let disk = Disk::new();
+    let mut server = start(&disk);
+    assert!(reserve(&server).exists(), "there is room for a reserve");
+    let known = Known::default();
+    put_until_full(&server, "a", &known);
+    assert!(known.lock().unwrap().len() > 1_000, "a few hundred MiB fit");
+    assert!(is_raised(&server));
+    assert!(server.process.output.wait_for("the disk is full; gave the reserve back", 0));
+    assert_all_there(&server, &known);
+    kill_and_start(&mut server);
+    assert_all_there(&server, &known);
+
+    // Recover by deleting most keys and compacting. The rest must fit on the disk next to the old
+    // checkpoint.
+    let kept = |n: usize| n.is_multiple_of(8);
+    let keys = known.lock().unwrap().keys().cloned().enumerate().collect::<Vec<_>>();
+    let gone: Vec<String> = keys.into_iter().filter(|(n, _)| !kept(*n)).map(|(_, k)| k).collect();
+    let mut revision = 0;
+    let mut http = server.http();
+    for key in &gone {
+        known.lock().unwrap().remove(key);
+        revision = delete_key(&mut http, key);
+    }
+    call(&server, "/v3/kv/compaction", &json!({"revision": revision, "physical": true}));
+    call(&server, "/v3/maintenance/defragment", &json!({}));
+    wait_until("a reserve again", || reserve(&server).exists());
+    wait_until("the alarm is cleared", || !is_raised(&server));
+    for n in 0..20 {
+        let key = format!("back/{n}");
+        let revision = server.put(&key, &value(&key));
+        known.lock().unwrap().insert(key, revision);
+    }
+    assert!(!is_raised(&server));
+    // Fill the disk again, with the same logs.
+    put_until_full(&server, "b", &known);
+    assert!(is_raised(&server));
+    kill_and_start(&mut server);
+    assert_all_there(&server, &known);
+    assert!(server.stop().0.success());
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is_space() {
+    let disk = Disk::new();
+    let mut server = start(&disk);
+    let known = Known::default();
+    for n in 0..50 {
+        let key = format!("key/{n}");
+        let revision = server.put(&key, &value(&key));
+        known.lock().unwrap().insert(key, revision);
+    }
+    disk.fill();
+    // The first restart uses the reserve's space. The second has to work without it.
+    for _ in 0..2 {
+        kill_and_start(&mut server);
+        wait_until("the alarm", || is_raised(&server));
+        assert_all_there(&server, &known);
+        assert_no_space(&server.http().put("more", "v").expect("a response").expect_err("full"));
+        let mut http = server.http();
+        let key = known.lock().unwrap().keys().next().cloned().expect("a key");
+        known.lock().unwrap().remove(&key);
+        delete_key(&mut http, &key);
+        // Also take the space that the reserve has released.
+        disk.fill();
+    }
+    disarm(&server);
+    wait_until("the alarm comes back", || is_raised(&server));
+    fs::remove_file(disk.other_file()).expect("removed");
+    wait_until("a reserve again", || reserve(&server).exists());
+    wait_until("the alarm is cleared", || !is_raised(&server));
+    server.put("more", "v");
+    assert_all_there(&server, &known);
+    assert!(server.stop().0.success());
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space() {
+    let disk = Disk::new();
+    let place = Place::in_directory(tempfile::tempdir_in(&disk.at).expect("a directory"));
+    let mut cluster = Cluster::start_in(place, &["--checkpoint-wal-bytes=67108864"]);
+    let (is_over, port) = (AtomicBool::new(false), cluster.members[1].place.client);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut http = Http::connect(port);
+            for n in 0.. {
+                if is_over.load(SeqCst) {
+                    break;
+                }
+                let key = format!("key/{}", n % 100);
+                http.put(&key, &value(&key)).expect("a response").expect("two members have space");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        });
+        // Stops the writer even on a panic, so that the scope can exit.
+        let _over = Over(&is_over);
+        let ends_full = |cluster: &mut Cluster| {
+            let began = Instant::now();
+            let process = &mut cluster.members[0].process;
+            while process.child.try_wait().expect("a child").is_none() {
+                assert!(
+                    began.elapsed() < EXIT_TIMEOUT,
+                    "the member is still running without space"
+                );
+                // Also take the space that the member has released.
+                disk.fill();
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            let (status, log) = process.end();
+            println!("exited after {:?}", began.elapsed());
+            assert_eq!(status.code(), Some(20), "{log}");
+            assert!(log.contains("No space left on device"), "{log}");
+            assert!(log.contains("Make room on its file system"), "{log}");
+        };
+        ends_full(&mut cluster);
+        fs::remove_file(disk.other_file()).expect("removed");
+        cluster.start_again(0);
+        cluster.wait_ready(0);
+    });
+    cluster.wait_equal();
+}
+
+/// Sets the flag on drop.
+struct Over<'a>(&'a AtomicBool);
+
+impl Drop for Over<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}

@@ -1,0 +1,262 @@
+//! Members that have lost state, because their disk was wiped or replaced by an older copy. They
+//! must not rejoin, whatever the startup order, and no acknowledged write may be lost.
+
+use std::path::Path;
+
+use crate::common;
+use crate::common::Http;
+use crate::common::cluster::{Cluster, wait_until};
+use serde_json::json;
+
+/// The exit code if acknowledged data is missing.
+const LOST: Option<i32> = Some(19);
+
+fn put(cluster: &Cluster, at: usize, key: &str) {
+    let port = cluster.members[at].place.client;
+    Http::connect(port).put(key, "x").expect("a response").expect("a put is accepted");
+}
+
+fn stop(cluster: &mut Cluster, at: usize) {
+    cluster.members[at].process.signal(libc::SIGTERM);
+    let (status, log) = cluster.members[at].process.end();
+    assert!(status.success(), "{log}");
+}
+
+fn remove_data(cluster: &Cluster, at: usize) {
+    std::fs::remove_dir_all(cluster.members[at].place.data()).expect("removed");
+}
+
+fn copy(from: &Path, to: &Path) {
+    std::fs::create_dir(to).expect("a new directory");
+    for entry in std::fs::read_dir(from).expect("readable") {
+        let entry = entry.expect("readable");
+        let to = to.join(entry.file_name());
+        if entry.file_type().expect("a type").is_dir() {
+            copy(&entry.path(), &to);
+        } else {
+            std::fs::copy(entry.path(), to).expect("copied");
+        }
+    }
+}
+
+/// Waits for a member with stale or lost data to exit, and checks that it explains how to replace
+/// it.
+fn expect_lost(cluster: &mut Cluster, at: usize, why: &str) {
+    let (status, log) = cluster.members[at].process.end();
+    assert_eq!(status.code(), LOST, "{log}");
+    assert!(log.contains(why) && log.contains("etcdctl member remove"), "{log}");
+}
+
+#[test]
+fn an_older_copy_of_a_data_directory_is_rejected() {
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let follower = (leader + 1) % 3;
+    put(&cluster, leader, "before");
+    cluster.wait_equal();
+    stop(&mut cluster, follower);
+    let data = cluster.members[follower].place.data();
+    let older = data.with_extension("older");
+    copy(&data, &older);
+    cluster.start_again(follower);
+    cluster.wait_ready(follower);
+    for n in 0..50 {
+        put(&cluster, leader, &format!("later/{n}"));
+    }
+    cluster.wait_equal();
+    cluster.members[follower].process.kill();
+    remove_data(&cluster, follower);
+    std::fs::rename(older, data).expect("renamed");
+    cluster.start_again(follower);
+    expect_lost(&mut cluster, follower, "older copy");
+    put(&cluster, leader, "the others go on");
+}
+
+/// One member has missed a write, and another one has lost its disk. These two are a majority, and
+/// start first.
+#[test]
+fn a_member_without_its_disk_does_not_vote() {
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let (behind, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+    put(&cluster, leader, "first");
+    cluster.wait_equal();
+    cluster.members[behind].process.kill();
+    put(&cluster, leader, "acknowledged");
+    cluster.members[leader].process.kill();
+    cluster.members[lost].process.kill();
+    remove_data(&cluster, lost);
+    // It reaches no other member, so it bootstraps as if the cluster were new.
+    cluster.start_again(lost);
+    assert!(cluster.members[lost].process.output.wait_for("starting a cored member", 0));
+    cluster.start_again(behind);
+    expect_lost(&mut cluster, lost, "another data directory");
+    cluster.start_again(leader);
+    for at in [behind, leader] {
+        cluster.wait_ready(at);
+        let mut http = Http::connect(cluster.members[at].place.client);
+        assert_eq!(http.get("acknowledged").expect("a response").as_deref(), Some("x"));
+    }
+    // With another empty directory, it reaches the others before it creates a new identity.
+    remove_data(&cluster, lost);
+    cluster.start_again(lost);
+    let (status, log) = cluster.members[lost].process.end();
+    assert!(!status.success() && log.contains("already been bootstrapped"), "{log}");
+}
+
+/// A service manager keeps restarting the member with the same flags, even while an operator
+/// replaces it.
+#[test]
+fn a_member_without_its_disk_is_replaced_with_the_same_flags() {
+    let mut cluster = Cluster::start();
+    let (other, lost) = (0, 2);
+    put(&cluster, other, "before");
+    let id = cluster.id(lost);
+    cluster.members[lost].process.kill();
+    remove_data(&cluster, lost);
+    let refused = |cluster: &mut Cluster, why: &str| {
+        cluster.start_again(lost);
+        let (status, log) = cluster.members[lost].process.end();
+        assert!(status.code() == Some(1) && log.contains(why), "{log}");
+    };
+    refused(&mut cluster, "already been bootstrapped");
+    cluster.leader(&[0, 1]);
+    let change = |cluster: &Cluster, what: &str, body| {
+        let (status, answer) = cluster.call(other, &format!("/v3/cluster/member/{what}"), &body);
+        assert_eq!(status, 200, "{answer}");
+    };
+    change(&cluster, "remove", json!({ "ID": id.to_string() }));
+    refused(&mut cluster, "the cluster has no member at");
+    let url = format!("http://127.0.0.1:{}", cluster.members[lost].place.peer);
+    change(&cluster, "add", json!({ "peerURLs": [url] }));
+    cluster.start_again(lost);
+    cluster.wait_ready(lost);
+    let mut http = Http::connect(cluster.members[lost].place.client);
+    assert_eq!(http.get("before").expect("a response").as_deref(), Some("x"));
+    assert_ne!(cluster.id(lost), id);
+}
+
+/// Two of three members have lost their disks and cannot know that there was a cluster. The third
+/// one keeps its data.
+#[test]
+fn a_member_with_data_does_not_join_a_new_cluster_of_the_others() {
+    let mut cluster = Cluster::start();
+    put(&cluster, 0, "old");
+    cluster.wait_equal();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    (0..2).for_each(|at| remove_data(&cluster, at));
+    (0..2).for_each(|at| cluster.start_again(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    put(&cluster, 0, "new");
+    cluster.start_again(2);
+    for at in [2, 0] {
+        let output = &cluster.members[at].process.output;
+        let is_logged = output.wait_for("data of different clusters with the same name", 0);
+        assert!(is_logged, "{}", output.text());
+    }
+    put(&cluster, 1, "newer");
+    // The operator chooses the old data.
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    cluster.start_again_with(2, |command| {
+        command.arg("--force-new-cluster");
+    });
+    cluster.wait_ready(2);
+    let mut http = Http::connect(cluster.members[2].place.client);
+    assert_eq!(http.get("old").expect("a response").as_deref(), Some("x"));
+    assert_eq!(http.get("new").expect("a response"), None);
+}
+
+/// By the time the absent member returns, every member it knew has been replaced.
+#[test]
+fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
+    let mut cluster = Cluster::start();
+    let (away, old) = (2, [cluster.id(0), cluster.id(1)]);
+    cluster.wait_equal();
+    stop(&mut cluster, away);
+    for (replaced, id) in old.into_iter().enumerate() {
+        let new = cluster.grow(1, true);
+        for (what, id) in [("promote", new), ("remove", json!(id.to_string()))] {
+            let (path, body) = (format!("/v3/cluster/member/{what}"), json!({ "ID": id }));
+            wait_until("the membership changes", || cluster.call(3, &path, &body).0 == 200);
+        }
+        cluster.members[replaced].process.end();
+    }
+    put(&cluster, 3, "missed");
+    cluster.start_again(away);
+    cluster.wait_ready(away);
+    cluster.members[4].process.kill();
+    cluster.leader(&[away, 3]);
+    put(&cluster, away, "two of three");
+    cluster.wait_equal_among(&[away, 3]);
+}
+
+/// The first member starts with another cluster's data, and the other two without `--follow`.
+#[test]
+fn members_that_began_with_different_data_do_not_form_one_cluster() {
+    let source = common::Server::start();
+    source.put("copied", "x");
+    let mut cluster = Cluster::start();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    (0..3).for_each(|at| remove_data(&cluster, at));
+    (1..3).for_each(|at| cluster.start_again(at));
+    (1..3).for_each(|at| cluster.wait_ready(at));
+    cluster.start_again_with(0, |command| {
+        command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
+    });
+    let (status, log) = cluster.members[0].process.end();
+    assert_eq!(status.code(), LOST, "{log}");
+    put(&cluster, 1, "the others go on");
+}
+
+/// The opposite order: the member without `--follow` has empty logs, and must not apply the
+/// leader's to an empty store.
+#[test]
+fn an_empty_member_receives_the_initial_data_of_its_cluster() {
+    let source = common::Server::start();
+    source.put("copied", "x");
+    let mut cluster = Cluster::start();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    (0..3).for_each(|at| remove_data(&cluster, at));
+    for at in 0..2 {
+        cluster.start_again_with(at, |command| {
+            command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
+        });
+    }
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    cluster.start_again(2);
+    cluster.wait_ready(2);
+    cluster.wait_equal();
+}
+
+#[test]
+fn a_new_cluster_is_not_forced_while_the_old_one_runs() {
+    let mut cluster = Cluster::start();
+    cluster.members[0].process.kill();
+    cluster.start_again_with(0, |command| {
+        command.arg("--force-new-cluster");
+    });
+    let (status, log) = cluster.members[0].process.end();
+    assert!(status.code() == Some(1) && log.contains("of the same cluster answers"), "{log}");
+    cluster.start_again(0);
+    cluster.wait_ready(0);
+    assert_eq!(cluster.member_ids(1).len(), 3);
+}
+
+#[test]
+fn a_member_with_a_new_peer_url_logs_how_to_update_it() {
+    let mut cluster = Cluster::start();
+    let id = cluster.id(0);
+    stop(&mut cluster, 0);
+    let url = format!("http://127.0.0.1:{}", common::free_port());
+    cluster.start_again_with(0, |command| {
+        command.arg(format!("--listen-peer-urls={url}"));
+        command.arg(format!("--initial-advertise-peer-urls={url}"));
+    });
+    let advice = format!("etcdctl member update {id:x} --peer-urls={url}");
+    let output = &cluster.members[0].process.output;
+    assert!(output.wait_for(&advice, 0), "{}", output.text());
+    let body = json!({ "ID": id.to_string(), "peerURLs": [url] });
+    let (status, answer) = cluster.call(1, "/v3/cluster/member/update", &body);
+    assert_eq!(status, 200, "{answer}");
+    cluster.wait_ready(0);
+}

@@ -1,0 +1,129 @@
+//! Systems that forbid io_uring, direct I/O or locked memory, as containers do. The member must
+//! fall back automatically and work as usual.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::common;
+use crate::common::failing_disk::{Disk, Health};
+use crate::common::{Process, Server, seccomp};
+
+/// What `/metrics` and the log contain when the server runs without io_uring.
+const THREADS: [&str; 2] = [
+    "cored_io_info{logs=\"threads\",sockets=\"epoll\"} 1\n",
+    "\"sockets\":\"epoll\",\"logs\":\"threads\"",
+];
+
+fn metrics(server: &Server) -> String {
+    server.http().request("GET", "/metrics", b"").expect("a response").text()
+}
+
+fn assert_threads(server: &Server) {
+    let (page, log) = (metrics(server), server.process.output.text());
+    assert!(page.contains(THREADS[0]) && log.contains(THREADS[1]), "{page}{log}");
+}
+
+/// Runs one of our binaries under the same restrictions and asserts that it succeeds.
+fn runs(program: &str, arguments: &[&str], refuse: fn(&mut Command)) {
+    let mut command = Command::new(program);
+    refuse(command.args(arguments));
+    let (status, text) = Process::spawn(&mut command).end();
+    assert!(status.success(), "{program} {arguments:?}: {status}\n{text}");
+}
+
+const NO_DIRECT_WRITES: &str = "the file system has no direct writes";
+
+/// Exercises writes, crashes, checkpoints, backup and restore under the restrictions. Returns the
+/// log of the first run.
+fn run_everything(refuse: fn(&mut Command)) -> String {
+    let mut server = Server::start_with(refuse);
+    assert_threads(&server);
+    let log = server.process.output.text();
+    let value = "v".repeat(5_000);
+    for n in 0..100 {
+        server.put(&format!("key{n:02}"), &value);
+    }
+    server.process.kill();
+    server.start_again_with(refuse);
+    assert_eq!(server.get("key99"), Some(value.clone()));
+    let (status, answer) = server.call("/v3/maintenance/defragment", &json!({}));
+    assert_eq!(status, 200, "{answer}");
+    server.put("key00", "new");
+    server.process.kill();
+    server.start_again_with(refuse);
+    assert_eq!(server.get("key00").as_deref(), Some("new"));
+    assert_eq!(server.get("key98"), Some(value.clone()));
+
+    let path = |name: &str| server.place.directory.path().join(name).display().to_string();
+    let (backup, restored, data) = (path("backup"), path("restored"), path("data.etcd"));
+    let endpoint = format!("127.0.0.1:{}", server.place.client);
+    let coredctl = env!("CARGO_BIN_EXE_coredctl");
+    runs(coredctl, &["snapshot", "save", &backup, "--endpoints", &endpoint], refuse);
+    runs(coredctl, &["snapshot", "restore", &backup, "--data-dir", &restored], refuse);
+    let (status, text) = server.stop();
+    assert!(status.success(), "{text}");
+    for directory in [&data, &restored] {
+        runs(env!("CARGO_BIN_EXE_cored"), &["verify", directory], refuse);
+    }
+    std::fs::remove_dir_all(&data).expect("removed");
+    std::fs::rename(&restored, &data).expect("renamed");
+    server.start_again_with(refuse);
+    assert_eq!(server.get("key98"), Some(value));
+    log
+}
+
+#[test]
+fn a_member_without_io_uring_serves_and_recovers() {
+    if !common::stand_in() {
+        let log = run_everything(seccomp::uring);
+        assert!(!log.contains(NO_DIRECT_WRITES), "{log}");
+    }
+}
+
+#[test]
+fn a_member_without_io_uring_and_direct_writes_serves_and_recovers() {
+    if !common::stand_in() {
+        let log = run_everything(|command| {
+            seccomp::uring(command);
+            seccomp::direct_io(command);
+        });
+        assert!(log.contains(NO_DIRECT_WRITES), "{log}");
+    }
+}
+
+#[test]
+fn a_small_limit_of_locked_memory_is_accepted() {
+    if common::stand_in() {
+        return;
+    }
+    let server = Server::start_with(|command| {
+        seccomp::lower_limit(command, libc::RLIMIT_MEMLOCK, 64 << 10);
+    });
+    assert_threads(&server);
+    server.put("k", "v");
+}
+
+#[test]
+fn writes_are_retried_when_the_kernel_is_out_of_memory() {
+    let mut server = Server::start_with(|command| {
+        command.env("CORED_IO", "auto");
+    });
+    if common::stand_in() || metrics(&server).contains(THREADS[0]) {
+        return common::left_out("cored with io_uring");
+    }
+    server.process.kill();
+    let (data, mut disk) = (server.place.data(), None);
+    server.start_again_with(|command| {
+        disk = Some(Disk::of(command, &data));
+        command.env("CORED_IO", "epoll+uring");
+    });
+    disk.expect("just created").set(Health::Busy);
+    for n in 0..100 {
+        server.put(&format!("key{n}"), "v");
+    }
+    let (status, text) = server.stop();
+    assert!(status.success(), "{text}");
+    server.start_again();
+    assert_eq!(server.get("key99").as_deref(), Some("v"));
+}

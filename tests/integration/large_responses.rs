@@ -1,0 +1,248 @@
+//! Responses of any size use bounded memory and delay no other client, even if they are never read.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request as Op;
+use pb::response_op::Response as Answer;
+use prost::Message;
+use serde_json::json;
+
+use crate::common::attack::{Attack, MIB};
+use crate::common::cluster::Cluster;
+use crate::common::grpc::{self, Request};
+use crate::common::http::{b64, number, text};
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+
+/// Writes `count` keys with this prefix, each with a value of `value_bytes`.
+fn fill(port: u16, prefix: &str, count: usize, value_bytes: usize) {
+    let value = Bytes::from(vec![b'v'; value_bytes]);
+    let keys_per_txn = (1_000_000 / (value_bytes + 100)).clamp(1, 100);
+    let keys: Vec<String> = (0..count).map(|n| format!("{prefix}{n:07}")).collect();
+    for keys in keys.chunks(keys_per_txn) {
+        let put = |key: &String| {
+            let put =
+                pb::PutRequest { key: key.clone().into(), value: value.clone(), ..<_>::default() };
+            pb::RequestOp { request: Some(Op::RequestPut(put)) }
+        };
+        let txn = pb::TxnRequest { success: keys.iter().map(put).collect(), ..<_>::default() };
+        grpc::unary::<pb::TxnResponse>(port, TXN, &txn).expect("written");
+    }
+}
+
+/// The range of all keys with this prefix, which ends with a slash.
+fn below(prefix: &str) -> pb::RangeRequest {
+    let end = prefix.strip_suffix('/').expect("a slash").to_owned() + "0";
+    pb::RangeRequest { key: prefix.to_owned().into(), range_end: end.into(), ..<_>::default() }
+}
+
+/// Sends range requests and resets each one immediately.
+async fn reset_ranges(port: u16, body: &Bytes, until: Instant) -> usize {
+    let mut resets = 0;
+    while Instant::now() < until {
+        let Ok(mut send) = grpc::connect(port).await else { continue };
+        while Instant::now() < until {
+            let Ok(ready) = send.clone().ready().await else { break };
+            send = ready;
+            let head = http::Request::post(format!("http://localhost{RANGE}"))
+                .header("content-type", "application/grpc")
+                .body(())
+                .expect("a request");
+            let Ok((response, mut stream)) = send.send_request(head, false) else { break };
+            let _ = stream.send_data(body.clone(), true);
+            tokio::task::yield_now().await;
+            stream.send_reset(h2::Reason::CANCEL);
+            drop(response);
+            resets += 1;
+        }
+    }
+    resets
+}
+
+/// Each such range costs the server a third of a millisecond, and the client almost nothing.
+#[test]
+fn reset_ranges_do_not_starve_other_clients() {
+    let mut attack = Attack::new();
+    let port = attack.port();
+    fill(port, "some/", 1000, 256);
+    let body = Request::new(RANGE, &below("some/").encode_to_vec()).body;
+    let (resets, times) = attack.with_other_client("ranges that are reset", || {
+        let until = Instant::now() + Duration::from_secs(3);
+        let reset = || grpc::runtime().block_on(reset_ranges(port, &body, until));
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..4).map(|_| scope.spawn(reset)).collect();
+            threads.into_iter().map(|it| it.join().expect("no panic")).sum::<usize>()
+        })
+    });
+    println!("{resets} ranges were reset");
+    assert!(times > 20, "another client was served only {times} times in 3 seconds");
+    attack.assert_others_served("ranges that are reset");
+    attack.assert_never_grew_by(300 * MIB, "ranges that are reset");
+}
+
+/// Requests a range on a new connection and reads only the first chunk of the response.
+async fn request_without_reading(
+    port: u16,
+    body: Bytes,
+) -> (h2::client::SendRequest<Bytes>, h2::RecvStream) {
+    let mut send = grpc::connect_with_window(port, 64 << 10).await.expect("a connection");
+    let head = http::Request::post(format!("http://localhost{RANGE}"))
+        .header("content-type", "application/grpc")
+        .body(())
+        .expect("a request");
+    let (response, mut stream) = send.send_request(head, false).expect("a stream");
+    stream.send_data(body, true).expect("sent");
+    let mut answer = response.await.expect("a response").into_body();
+    answer.data().await.expect("a beginning").expect("a beginning");
+    (send, answer)
+}
+
+#[test]
+fn unread_large_ranges_use_bounded_memory() {
+    let mut attack = Attack::new();
+    let port = attack.port();
+    fill(port, "long/", 100_000, 1000);
+    attack.memory_bytes = attack.server.peak_memory_bytes();
+    let body = Request::new(RANGE, &below("long/").encode_to_vec()).body;
+    let runtime = grpc::runtime();
+    let (unread, _) = attack.with_other_client("ranges that nobody reads", || {
+        let ask = async {
+            let mut unread = Vec::new();
+            for _ in 0..20 {
+                unread.push(request_without_reading(port, body.clone()).await);
+            }
+            unread
+        };
+        runtime.block_on(ask)
+    });
+    attack.assert_others_served("ranges that nobody reads");
+    attack.assert_never_grew_by(100 * MIB, "20 ranges of 100 MB that nobody reads");
+    drop(unread);
+
+    // A client that reads gets the complete range, as it was at the time of the request.
+    let (answer, _) = attack.with_other_client("a long range", || {
+        let answer: Result<pb::RangeResponse, _> = grpc::unary(port, RANGE, &below("long/"));
+        answer.expect("a range")
+    });
+    assert_eq!((answer.kvs.len(), answer.count, answer.more), (100_000, 100_000, false));
+    for (n, kv) in answer.kvs.iter().enumerate() {
+        assert_eq!(kv.key, format!("long/{n:07}"));
+        assert_eq!(kv.value.len(), 1000);
+    }
+    attack.assert_never_grew_by(100 * MIB, "a range of 100 MB");
+}
+
+/// A read-only transaction is streamed like its ranges. 128 of them exceed the maximum response
+/// size.
+#[test]
+fn a_transaction_of_large_ranges_uses_bounded_memory() {
+    let mut attack = Attack::new();
+    let port = attack.port();
+    fill(port, "txn/", 33_000, 1000);
+    attack.memory_bytes = attack.server.peak_memory_bytes();
+    let range = pb::RequestOp { request: Some(Op::RequestRange(below("txn/"))) };
+    let txn = |ranges| pb::TxnRequest { success: vec![range.clone(); ranges], ..<_>::default() };
+    let ask = |ranges| grpc::unary::<pb::TxnResponse>(port, TXN, &txn(ranges));
+    let (answer, _) = attack.with_other_client("a transaction of many long ranges", || ask(128));
+    assert_eq!(answer, Err((8, "etcdserver: response is too large".to_owned())));
+    let (answer, _) = attack.with_other_client("a transaction of 3 long ranges", || ask(3));
+    let answer = answer.expect("a response");
+    assert_eq!(answer.responses.len(), 3);
+    for response in answer.responses {
+        let Some(Answer::ResponseRange(range)) = response.response else { panic!("a range") };
+        assert_eq!((range.kvs.len(), range.count), (33_000, 33_000));
+        assert_eq!(range.kvs[32_999].key, "txn/0032999");
+    }
+    attack.assert_others_served("a transaction of many long ranges");
+    attack.assert_never_grew_by(100 * MIB, "a transaction of many long ranges");
+}
+
+/// The gateway streams JSON while the rows are being read.
+#[test]
+fn a_large_range_is_complete_in_json() {
+    let attack = Attack::new();
+    fill(attack.port(), "json/", 6000, 500);
+    let (key, range_end) = (b64("json/"), b64("json0"));
+    let ask = |limit| {
+        let body = json!({ "key": key, "range_end": range_end, "limit": limit });
+        let (status, answer) = attack.server.call("/v3/kv/range", &body);
+        assert_eq!(status, 200);
+        answer
+    };
+    let whole = ask(0);
+    assert_eq!(number(&whole["count"]), 6000);
+    let kvs = whole["kvs"].as_array().expect("rows");
+    assert_eq!(kvs.len(), 6000);
+    assert_eq!(whole["header"], ask(1)["header"]);
+    assert_eq!(kvs[..900], ask(900)["kvs"].as_array().expect("rows")[..]);
+    assert_eq!(text(&kvs[5999]["key"]), "json/0005999");
+}
+
+/// 40 MB span several sort windows. Each `fill` transaction writes 100 keys, which therefore tie on
+/// revision.
+#[test]
+fn large_ranges_are_sorted() {
+    use pb::range_request::{SortOrder, SortTarget};
+    let attack = Attack::new();
+    let port = attack.port();
+    fill(port, "sort/b", 20_000, 1000);
+    fill(port, "sort/a", 20_000, 1001);
+    let ask = |range: &pb::RangeRequest| {
+        grpc::unary::<pb::RangeResponse>(port, RANGE, range).expect("a range")
+    };
+    let by_key = ask(&below("sort/")).kvs;
+    for (target, limit) in [(SortTarget::Key, 0), (SortTarget::Mod, 30_000), (SortTarget::Value, 0)]
+    {
+        let mut expected = by_key.clone();
+        expected.sort_by(|a, b| match target {
+            SortTarget::Key => b.key.cmp(&a.key),
+            SortTarget::Mod => b.mod_revision.cmp(&a.mod_revision),
+            _ => b.value.cmp(&a.value),
+        });
+        expected.truncate(if limit > 0 { limit as usize } else { usize::MAX });
+        let (sort_target, sort_order) = (target as i32, SortOrder::Descend as i32);
+        let sorted = ask(&pb::RangeRequest { sort_target, sort_order, limit, ..below("sort/") });
+        assert_eq!((sorted.count, sorted.more), (40_000, limit > 0));
+        assert!(sorted.kvs == expected, "by {target:?}");
+    }
+
+    let range =
+        json!({ "key": b64("sort/a"), "range_end": b64("sort/b"), "sort_order": "DESCEND" });
+    let count = json!({ "key": b64("sort/"), "range_end": b64("sort0"), "count_only": true });
+    let txn = json!({ "success": [{ "request_range": range }, { "request_range": count }] });
+    let (status, txn) = attack.server.call("/v3/kv/txn", &txn);
+    assert_eq!((status, &txn["succeeded"]), (200, &json!(true)));
+    let kvs = txn["responses"][0]["response_range"]["kvs"].as_array().expect("rows");
+    let keys = (0..20_000).rev().map(|n| format!("sort/a{n:07}"));
+    assert!(kvs.iter().map(|kv| text(&kv["key"])).eq(keys));
+    assert_eq!(number(&txn["responses"][1]["response_range"]["count"]), 40_000);
+}
+
+/// The usual remedy for a full store, sent through a follower. The response is larger than the
+/// engine builds in one turn.
+#[test]
+fn a_cluster_deletes_a_large_prefix_in_one_revision() {
+    const KEYS: usize = 20_000;
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let (follower, ports) = ((leader + 1) % 3, cluster.ports());
+    fill(ports[leader], "events/", KEYS, 1000);
+    let before = grpc::unary::<pb::RangeResponse>(ports[leader], RANGE, &below("events/"));
+    let before = before.expect("a range");
+    let pb::RangeRequest { key, range_end, .. } = below("events/");
+    let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
+    let path = "/etcdserverpb.KV/DeleteRange";
+    let deleted = grpc::unary::<pb::DeleteRangeResponse>(ports[follower], path, &delete);
+    let deleted = deleted.expect("deleted");
+    let revision = |header: Option<pb::ResponseHeader>| header.expect("a header").revision;
+    assert_eq!(revision(deleted.header), revision(before.header) + 1);
+    assert!(deleted.deleted == KEYS as i64 && deleted.prev_kvs == before.kvs);
+    cluster.wait_equal();
+    cluster.members[follower].process.kill();
+    cluster.start_again(follower);
+    cluster.wait_ready(follower);
+    cluster.wait_equal();
+}

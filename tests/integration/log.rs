@@ -1,0 +1,180 @@
+//! The server's log output. It shows who leads and why with one line per event, clients cannot
+//! flood it, and a member keeps working when nobody reads it.
+
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::common;
+use crate::common::cluster::{Cluster, wait_until};
+use crate::common::{Http, PATIENCE, Place, Server};
+
+/// A full 4 KiB pipe, so that writing to it blocks.
+fn full_pipe() -> (File, OwnedFd) {
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    let set = |command: i32, value: i32| {
+        // SAFETY: plain system call on a descriptor that is open.
+        let done = unsafe { libc::fcntl(writer.as_raw_fd(), command, value) };
+        assert!(done >= 0, "{}", std::io::Error::last_os_error());
+    };
+    set(libc::F_SETPIPE_SZ, 4096);
+    set(libc::F_SETFL, libc::O_NONBLOCK);
+    while let Ok(1..) = (&writer).write(b"full\n") {}
+    set(libc::F_SETFL, 0);
+    (OwnedFd::from(reader).into(), writer.into())
+}
+
+/// Waits for a process to exit and returns its exit code.
+fn code(child: &mut Child) -> Option<i32> {
+    let deadline = Instant::now() + PATIENCE;
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait().expect("a child") {
+            return status.code();
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    child.kill().expect("it runs");
+    panic!("the process did not exit");
+}
+
+#[test]
+fn a_member_works_while_nobody_reads_its_log() {
+    if common::stand_in() {
+        return;
+    }
+    let place = Place::new();
+    let start = |command: &mut Command| {
+        let (reader, writer) = full_pipe();
+        (reader, command.stdout(Stdio::null()).stderr(writer).spawn().expect("it starts"))
+    };
+    let (reader, mut child) = start(place.command().args(["--log-level", "debug"]));
+    wait_until("it serves", || {
+        let put = |mut http: Http| http.put("k", "v").is_ok_and(|put| put.is_ok());
+        Http::try_connect(place.client).is_ok_and(put)
+    });
+    // Once the pipe is read again, the buffered lines appear.
+    let mut lines = BufReader::new(reader).lines();
+    let line = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains(common::READY)));
+    assert!(line.is_some(), "no lines after the pipe was read");
+    // SAFETY: plain system call; the child has not been waited for.
+    assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
+    assert!(lines.any(|line| line.is_ok_and(|line| line.contains("closed the member"))));
+    assert_eq!(code(&mut child), Some(0));
+
+    // The process exits, cleanly or with an error, even if nobody reads its last lines.
+    let (_reader, mut child) = start(&mut place.command());
+    wait_until("it serves again", || {
+        let get = |mut http: Http| http.get("k").is_ok_and(|found| found.as_deref() == Some("v"));
+        Http::try_connect(place.client).is_ok_and(get)
+    });
+    let (_second, mut refused) = start(&mut place.command());
+    assert_eq!(code(&mut refused), Some(12));
+    // SAFETY: as above.
+    assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
+    assert_eq!(code(&mut child), Some(0));
+}
+
+#[test]
+fn clients_cannot_flood_the_log() {
+    if common::stand_in() {
+        return;
+    }
+    const REQUESTS: u64 = 2000;
+    let server = Server::start_with(|command| {
+        command.args(["--host-whitelist", "good"]);
+    });
+    let mut http = server.http();
+    for _ in 0..REQUESTS {
+        assert_eq!(http.request("GET", "/version", &[]).expect("a response").status, 421);
+    }
+    let mut logged = 0;
+    wait_until("all requests are logged or counted", || {
+        let text = server.process.output.text();
+        let lines = text.lines().filter(|line| line.contains("rejecting HTTP request"));
+        let lines: Vec<Value> =
+            lines.map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        let left_out = lines.iter().filter_map(|line| line["left-out"].as_u64()).sum::<u64>();
+        logged = lines.len() as u64;
+        logged + left_out == REQUESTS
+    });
+    assert!(logged < REQUESTS / 10, "{logged} lines");
+}
+
+#[test]
+fn the_log_shows_who_leads_and_why() {
+    if common::stand_in() {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let [next, last] = [(leader + 1) % 3, (leader + 2) % 3];
+    let name = |at: usize| format!("m{at} ({:016x})", cluster.id(at));
+    let names = [name(0), name(1), name(2)];
+    // Waits for a line with this message and these parts.
+    let says = |cluster: &Cluster, at: usize, from: usize, message: &str, parts: &[&str]| {
+        let output = &cluster.members[at].process.output;
+        wait_until(&format!("m{at} logs {message:?} {parts:?}"), || {
+            let text = output.text();
+            let mut lines = text[from..].lines().filter(|line| line.contains(message));
+            lines.any(|line| parts.iter().all(|part| line.contains(part)))
+        });
+    };
+    let end = |cluster: &Cluster, at: usize| cluster.members[at].process.output.text().len();
+
+    for at in [leader, next, last] {
+        says(&cluster, at, 0, "a member leads the cluster", &[&names[leader]]);
+        for other in [leader, next, last].into_iter().filter(|other| *other != at) {
+            says(&cluster, at, 0, "connected to a member", &[&names[other]]);
+        }
+    }
+    let from = [0, 1, 2].map(|at| end(&cluster, at));
+    let id = cluster.id(next).to_string();
+    let (status, answer) =
+        cluster.call(leader, "/v3/maintenance/transfer-leadership", &json!({ "targetID": id }));
+    assert_eq!(status, 200, "{answer}");
+    let lost = "a member no longer leads";
+    says(&cluster, leader, from[leader], lost, &[&names[leader], "asked to pass the lead on"]);
+    says(
+        &cluster,
+        next,
+        from[next],
+        "this member stands for election",
+        &["term", "no longer leads: "],
+    );
+    for at in [0, 1, 2] {
+        says(&cluster, at, from[at], "a member leads the cluster", &[&names[next]]);
+    }
+
+    let from = [0, 1, 2].map(|at| end(&cluster, at));
+    cluster.members[next].process.kill();
+    for at in [leader, last] {
+        says(&cluster, at, from[at], "lost the connection to a member", &[&names[next]]);
+        says(&cluster, at, from[at], lost, &[&names[next]]);
+    }
+    // One of the two may have seen the other campaign before it noticed the exit itself.
+    let tells = |at: usize| {
+        cluster.members[at].process.output.text()[from[at]..].contains("its process has ended")
+    };
+    assert!(tells(leader) || tells(last), "no member logged the reason");
+    cluster.leader(&[leader, last]);
+    cluster.start_again(next);
+    cluster.wait_ready(next);
+    says(&cluster, last, from[last], "connected to a member", &[&names[next]]);
+
+    let from = end(&cluster, last);
+    let number = cluster.grow(leader, true);
+    says(&cluster, last, from, "a member was added", &["\"is-learner\":true"]);
+    wait_until("the learner can be promoted", || {
+        cluster.call(leader, "/v3/cluster/member/promote", &json!({ "ID": number })).0 == 200
+    });
+    says(&cluster, last, from, "a learner was promoted", &["m3 ("]);
+    says(&cluster, last, from, "and votes", &["m3 ("]);
+    let (status, answer) =
+        cluster.call(leader, "/v3/cluster/member/remove", &json!({ "ID": number }));
+    assert_eq!(status, 200, "{answer}");
+    says(&cluster, last, from, "a member was removed", &["m3 ("]);
+}

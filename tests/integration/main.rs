@@ -1,0 +1,35 @@
+//! Tests of the real binaries, through their flags, signals, files and ports. They are one test binary, so that
+//! [`common`] and the dependencies are compiled and linked once. To run one module:
+//! `cargo test --test integration kill_nine::`.
+
+mod common;
+
+mod abusive_clients;
+mod archive;
+mod auth;
+mod bad_input;
+mod cluster;
+mod cluster_faults;
+mod drop_in;
+mod dump;
+mod errors;
+mod exact_mirror;
+mod exit_codes;
+mod failing_disks;
+mod follow;
+mod full_disk;
+mod identity;
+mod io;
+mod kill_nine;
+mod large_responses;
+mod log;
+mod maintenance;
+mod old_data;
+mod profile;
+mod restarts;
+mod revisions;
+mod same_as_etcd;
+mod small_memory;
+mod start_stop;
+mod tls;
+mod upgrade;

@@ -1,0 +1,234 @@
+//! Store size, the quota and automatic compaction. Covers which requests a full store rejects, and
+//! recovering without a restart or defragmentation (delete, compact, disarm the alarm).
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use crate::common;
+use crate::common::Server;
+use crate::common::http::b64;
+use serde_json::{Value, json};
+
+const QUOTA_BYTES: &str = "2000000";
+const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+
+fn limited() -> Server {
+    Server::start_with(|command| {
+        command.args(["--quota-backend-bytes", QUOTA_BYTES]);
+    })
+}
+
+/// Writes 100 KB values until one is rejected. Returns how many were accepted.
+fn fill(server: &Server) -> usize {
+    let value = b64("v".repeat(100_000));
+    for n in 0..100 {
+        let put = json!({"key": b64(format!("fill{n:03}")), "value": value});
+        let (status, answer) = server.call("/v3/kv/put", &put);
+        if status != 200 {
+            assert_eq!((status, &answer), (429, &json!({"code": 8, "message": NO_SPACE})));
+            return n;
+        }
+    }
+    panic!("10 MB fit into {QUOTA_BYTES} bytes");
+}
+
+fn status(server: &Server) -> Value {
+    let (status, answer) = server.call("/v3/maintenance/status", &json!({}));
+    assert_eq!(status, 200, "{answer}");
+    answer
+}
+
+fn number(answer: &Value, field: &str) -> i64 {
+    answer[field].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+fn alarms(server: &Server, action: &str) -> Value {
+    let member = status(server)["header"]["member_id"].clone();
+    let request = match action {
+        "GET" => json!({}),
+        _ => json!({"action": action, "memberID": member, "alarm": "NOSPACE"}),
+    };
+    let (status, answer) = server.call("/v3/maintenance/alarm", &request);
+    assert_eq!(status, 200, "{answer}");
+    answer["alarms"].clone()
+}
+
+fn page(server: &Server, path: &str) -> (u16, String) {
+    let answer = server.http().request("GET", path, b"").expect("a response");
+    (answer.status, answer.text())
+}
+
+fn put(server: &Server, key: &str) -> u16 {
+    server.call("/v3/kv/put", &json!({"key": b64(key), "value": b64("1")})).0
+}
+
+#[test]
+fn db_size_is_never_below_db_size_in_use() {
+    let server = Server::start();
+    let assert_share = |when: &str| {
+        let status = status(&server);
+        let (size, in_use) = (number(&status, "dbSize"), number(&status, "dbSizeInUse"));
+        assert!(0 < in_use && in_use <= size, "{when}: {in_use} of {size} bytes in use");
+    };
+    let defragment = || assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    assert_share("empty");
+    let long = "k".repeat(1000);
+    for n in 0..50 {
+        server.put(&format!("{long}{n}"), "");
+    }
+    assert_share("in memory");
+    defragment();
+    assert_share("in a checkpoint");
+    let all = json!({"key": b64("k"), "range_end": b64("l")});
+    assert_eq!(server.call("/v3/kv/deleterange", &all).0, 200);
+    defragment();
+    assert_share("deleted, with its history");
+}
+
+/// OpenShift defragments a member as long as 45 % of `dbSize` are not in use.
+#[test]
+fn only_garbage_counts_as_unused_and_defragmentation_removes_it() {
+    let server = Server::start();
+    let call = |path: &str, body: Value| {
+        let (status, answer) = server.call(path, &body);
+        assert_eq!(status, 200, "{answer}");
+        answer
+    };
+    let sizes = || {
+        let status = status(&server);
+        (number(&status, "dbSize"), number(&status, "dbSizeInUse"))
+    };
+    let defragment = || {
+        call("/v3/maintenance/defragment", json!({}));
+        let (size, in_use) = sizes();
+        assert!(size > 0 && in_use == size, "{in_use} of {size} bytes in use");
+        size
+    };
+    defragment();
+    for value in ["", "small", &"large".repeat(200)] {
+        let mut revision = Value::Null;
+        for n in 0..40 {
+            let put = |k| json!({"request_put": {"key": b64(format!("{}/{k}", n % 10)), "value": b64(value)}});
+            let txn = json!({"success": (0..100).map(put).collect::<Vec<_>>()});
+            revision = call("/v3/kv/txn", txn)["header"]["revision"].clone();
+        }
+        let with_history = defragment();
+        call("/v3/kv/compaction", json!({"revision": revision, "physical": true}));
+        let (size, in_use) = sizes();
+        assert!(size == with_history && in_use < size * 6 / 10, "{in_use} of {size} bytes in use");
+        assert!(defragment() < with_history * 6 / 10);
+    }
+}
+
+#[test]
+fn a_full_store_rejects_growth_until_it_is_emptied_and_the_alarm_disarmed() {
+    let mut server = limited();
+    server.put("small", "1");
+    let accepted = fill(&server);
+    assert!((10..20).contains(&accepted), "{accepted} values of 100 KB");
+    let member = status(&server)["header"]["member_id"].clone();
+    let raised = json!([{"memberID": member, "alarm": "NOSPACE"}]);
+    assert_eq!(alarms(&server, "GET"), raised);
+
+    let refused = [
+        ("/v3/kv/put", json!({"key": b64("small")})),
+        ("/v3/kv/txn", json!({"success": [{"request_put": {"key": b64("small")}}]})),
+        ("/v3/lease/grant", json!({"TTL": "10"})),
+    ];
+    for (path, body) in &refused {
+        let answer = server.call(path, body);
+        assert_eq!(answer, (429, json!({"code": 8, "message": NO_SPACE})), "{path}");
+    }
+    assert_eq!(server.get("small").as_deref(), Some("1"), "reads still work");
+    let health = page(&server, "/health");
+    assert_eq!(health, (503, "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n".to_owned()));
+    assert_eq!(page(&server, "/health?exclude=NOSPACE").0, 200);
+    assert_eq!(page(&server, "/readyz").0, 200);
+
+    // The alarm is logged, so it survives a crash regardless of the quota.
+    server.crash();
+    assert_eq!(alarms(&server, "GET"), raised);
+    assert_eq!(put(&server, "small"), 429);
+    server.process.kill();
+    let mut command = server.place.command();
+    command.args(["--quota-backend-bytes", QUOTA_BYTES]);
+    server.process = common::Process::spawn(&mut command);
+    assert!(server.process.output.wait_for(common::READY, 0));
+
+    let full = number(&status(&server), "dbSizeInUse");
+    let delete = json!({"key": b64("fill"), "range_end": b64("film")});
+    let (code, answer) = server.call("/v3/kv/deleterange", &delete);
+    assert_eq!((code, number(&answer, "deleted")), (200, accepted as i64), "deletes still work");
+    let revision = &answer["header"]["revision"];
+    let compact = json!({"revision": revision, "physical": true});
+    assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200, "compaction still works");
+    let now = status(&server);
+    let emptied = number(&now, "dbSizeInUse");
+    assert!(emptied < full / 10, "{full} bytes before, {emptied} after");
+    assert_eq!(now["dbSizeQuota"], QUOTA_BYTES);
+    assert_eq!(put(&server, "small"), 429, "the alarm is still raised");
+    assert_eq!(alarms(&server, "DEACTIVATE"), raised);
+    assert_eq!(put(&server, "small"), 200);
+    assert_eq!(page(&server, "/health").0, 200);
+    assert_eq!(fill(&server), accepted, "as much fits as before");
+}
+
+#[test]
+fn without_space_the_alarm_is_raised_again_by_the_next_request() {
+    let server = limited();
+    let accepted = fill(&server);
+    assert_ne!(alarms(&server, "DEACTIVATE"), Value::Null);
+    assert_eq!(alarms(&server, "GET"), Value::Null);
+    assert_eq!(put(&server, "small"), 200, "a write that fits is accepted");
+    assert_eq!(fill(&server), 0, "one more value of 100 KB is not");
+    assert_ne!(alarms(&server, "GET"), Value::Null);
+    assert_eq!(put(&server, "small"), 429);
+    assert!(accepted > 0);
+}
+
+#[test]
+fn history_is_compacted_automatically() {
+    let server = Server::start_with(|command| {
+        command.args(["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1s"]);
+    });
+    for value in ["1", "2", "3"] {
+        server.put("a", value);
+    }
+    let logged = |line: &str| server.process.output.wait_for(line, 0);
+    assert!(logged("starting auto periodic compaction"));
+    let completed =
+        r#""msg":"completed auto periodic compaction","revision":4,"compact-period":"1s""#;
+    assert!(logged(completed), "{}", server.process.output.text());
+    let old = json!({"key": b64("a"), "revision": "3"});
+    let (status, answer) = server.call("/v3/kv/range", &old);
+    assert_eq!((status, answer["code"].as_i64()), (400, Some(11)));
+    assert_eq!(server.get("a").as_deref(), Some("3"));
+}
+
+/// The disk usage of a file or directory, in bytes.
+fn disk_bytes(path: &Path) -> u64 {
+    let inside = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let own = path.metadata().map_or(0, |found| found.blocks() * 512);
+    own + inside.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
+}
+
+/// etcd uses 123 MiB here.
+#[test]
+fn a_small_store_needs_little_disk_however_much_is_written() {
+    if common::stand_in() {
+        return;
+    }
+    let server = Server::start();
+    let value = "v".repeat(100_000);
+    for _ in 0..5 {
+        let from = server.process.output.text().len();
+        // 20 MB of log.
+        for _ in 0..200 {
+            let compact = json!({"revision": server.put("lease", &value), "physical": true});
+            assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200);
+        }
+        assert!(server.process.output.wait_for("made a checkpoint", from));
+        let used = disk_bytes(&server.place.data());
+        assert!(used < 100 << 20, "{used} bytes");
+    }
+}

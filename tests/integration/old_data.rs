@@ -1,0 +1,161 @@
+//! Every release must open all data directories since 0.3 and restore all backups.
+//! `tests/releases/make` generates the fixtures in `tests/releases`: for each release, a backup and
+//! the data directory of a killed member.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::common;
+use crate::common::http::{b64, number, text};
+use crate::common::{Place, Process, Server};
+
+/// The releases whose data directories are rejected.
+const PREVIEWS: [&str; 2] = ["0.1.0", "0.2.0"];
+
+/// All keys at the latest revision, as `key=value create mod version lease`. Large values are shown
+/// as their length.
+const NOW: &[&str] = &[
+    "a=three 2 11 3 0",
+    "big=70000 7 7 1 0",
+    "d=two 5 16 2 0",
+    "e=one 6 6 1 0",
+    "f=one 16 16 1 0",
+    "leased=two 8 13 2 72",
+];
+
+/// The same at revision 10, the last compaction.
+const BEFORE: &[&str] = &[
+    "a=two 2 9 2 0",
+    "big=70000 7 7 1 0",
+    "c=one 4 4 1 0",
+    "d=one 5 5 1 0",
+    "e=one 6 6 1 0",
+    "leased=one 8 8 1 71",
+];
+
+fn keys(server: &Server, revision: i64) -> Vec<String> {
+    let all = json!({"key": b64("\0"), "range_end": b64("\0"), "revision": revision.to_string()});
+    let (status, answer) = server.call("/v3/kv/range", &all);
+    assert_eq!(status, 200, "{answer}");
+    let described = |kv: &Value| {
+        let value = text(&kv["value"]);
+        let value = if value.len() > 100 { value.len().to_string() } else { value };
+        let numbers = ["create_revision", "mod_revision", "version", "lease"];
+        let numbers = numbers.map(|name| kv.get(name).map_or(0, number).to_string());
+        format!("{}={value} {}", text(&kv["key"]), numbers.join(" "))
+    };
+    answer["kvs"].as_array().expect("keys").iter().map(described).collect()
+}
+
+fn leased_keys(server: &Server, lease: i64) -> Vec<String> {
+    let request = json!({"ID": lease.to_string(), "keys": true});
+    let (status, answer) = server.call("/v3/lease/timetolive", &request);
+    assert_eq!(status, 200, "{answer}");
+    // The TTL was a million seconds when the fixture was created. It does not decrease while no
+    // member runs.
+    assert!((900_000..=1_000_000).contains(&number(&answer["TTL"])), "{answer}");
+    answer["keys"].as_array().into_iter().flatten().map(text).collect()
+}
+
+/// The files in `tests/releases` whose names end with `suffix`, each with its release.
+fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
+    let paths =
+        fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path());
+    let release = |path: PathBuf| {
+        let release = path.file_name()?.to_str()?.strip_suffix(suffix)?.to_owned();
+        Some((release, path))
+    };
+    let found: Vec<_> = paths.filter_map(release).collect();
+    assert!(found.len() > PREVIEWS.len(), "a release is missing: {found:?}");
+    found
+}
+
+fn unpack(archive: &Path) -> Place {
+    let place = Place::new();
+    let mut tar = Command::new("tar");
+    let unpacked = tar.arg("-xzf").arg(archive).arg("-C").arg(place.directory.path()).status();
+    assert!(unpacked.expect("there is tar").success());
+    fs::rename(place.directory.path().join("old.etcd"), place.data()).expect("unpacked");
+    place
+}
+
+fn check(place: Place) {
+    let mut verify = Command::new(common::binary());
+    let (status, output) = Process::spawn(verify.arg("verify").arg(place.data())).end();
+    assert!(status.success(), "{output}");
+
+    let mut server = Server::start_in(place, |_| ());
+    for restart in [false, true] {
+        if restart {
+            server.crash();
+        }
+        assert_eq!(keys(&server, 0), NOW);
+        assert_eq!(keys(&server, 10), BEFORE);
+        assert_eq!(leased_keys(&server, 71), [""; 0]);
+        assert_eq!(leased_keys(&server, 72), ["leased"]);
+        let (_, leases) = server.call("/v3/lease/leases", &json!({}));
+        assert_eq!(leases["leases"], json!([{"ID": "71"}, {"ID": "72"}]));
+        // etcd returns these numbers for the same history.
+        let (_, digest) = server.call("/v3/maintenance/hashkv", &json!({}));
+        let digest = ["hash", "compact_revision", "hash_revision"].map(|name| digest[name].clone());
+        assert_eq!(digest, [json!(4_196_348_311_u32), json!("10"), json!("16")]);
+        let (_, alarms) = server.call("/v3/maintenance/alarm", &json!({}));
+        assert_eq!(alarms["alarms"][0]["alarm"], "NOSPACE");
+    }
+    let end = json!({"action": "DEACTIVATE", "alarm": "NOSPACE"});
+    assert_eq!(server.call("/v3/maintenance/alarm", &end).0, 200);
+    assert_eq!(server.put("new", "1"), 17);
+}
+
+#[test]
+fn data_directories_of_older_releases_open_intact() {
+    if common::stand_in() {
+        return;
+    }
+    for (release, archive) in releases(".tar.gz") {
+        println!("{release}");
+        if PREVIEWS.contains(&release.as_str()) {
+            check_rejected(&archive);
+        } else {
+            check(unpack(&archive));
+        }
+    }
+}
+
+fn check_rejected(archive: &Path) {
+    let (place, untouched) = (unpack(archive), unpack(archive));
+    for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {
+        let (status, output) = Process::spawn(place.command().args(flags)).end();
+        assert_eq!(status.code(), Some(16), "{output}");
+        assert!(output.contains("snapshot restore") && output.contains("--follow"), "{output}");
+    }
+    let diff = Command::new("diff").arg("-r").arg(place.data()).arg(untouched.data()).status();
+    assert!(diff.expect("there is diff").success());
+}
+
+#[test]
+fn backups_of_all_releases_are_restored() {
+    if common::stand_in() {
+        return;
+    }
+    for (release, packed) in releases(".snap.gz") {
+        let place = Place::new();
+        let backup = place.directory.path().join("backup");
+        let mut packed = flate2::read::GzDecoder::new(fs::File::open(packed).expect("a file"));
+        std::io::copy(&mut packed, &mut fs::File::create(&backup).expect("created"))
+            .expect("unpacked");
+        let mut restore = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+        restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
+        let (status, output) = Process::spawn(&mut restore).end();
+        assert!(status.success(), "{release}: {output}");
+
+        let server = Server::start_in(place, |_| ());
+        assert_eq!(keys(&server, 0), BEFORE, "{release}");
+        assert_eq!(leased_keys(&server, 71), ["leased"], "{release}");
+        assert_eq!(server.put("new", "1"), 11, "{release}");
+    }
+}

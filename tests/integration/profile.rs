@@ -1,0 +1,101 @@
+//! CPU profiling of a running member. Sampling interrupts its threads with signals, which must not
+//! disturb any request with either I/O backend.
+
+use std::io::Read as _;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::common::{PATIENCE, Server};
+use flate2::read::GzDecoder;
+use prost::Message as _;
+
+/// Parts of pprof's `profile.proto`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Profile {
+    #[prost(message, repeated, tag = "2")]
+    samples: Vec<Sample>,
+    #[prost(message, repeated, tag = "5")]
+    functions: Vec<Function>,
+    #[prost(string, repeated, tag = "6")]
+    texts: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Sample {
+    #[prost(uint64, repeated, tag = "1")]
+    locations: Vec<u64>,
+    #[prost(int64, repeated, tag = "2")]
+    values: Vec<i64>,
+}
+
+/// Both fields are indexes into the string table.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Function {
+    #[prost(int64, tag = "2")]
+    name: i64,
+    #[prost(int64, tag = "4")]
+    file: i64,
+}
+
+fn take(server: &Server, query: &str) -> (u16, Vec<u8>) {
+    let path = format!("/debug/pprof/profile?{query}");
+    let answer = server.http().request("GET", &path, b"").expect("a response");
+    (answer.status, answer.body)
+}
+
+fn put_until(server: &Server, is_over: &AtomicBool) {
+    let (began, mut http) = (Instant::now(), server.http());
+    while !is_over.load(Relaxed) && began.elapsed() < PATIENCE {
+        http.put("key", "value").expect("a response").expect("a put is accepted");
+    }
+}
+
+#[test]
+fn a_profile_names_functions_and_disturbs_no_request() {
+    // One with io_uring, one without.
+    for _ in 0..2 {
+        let mut server = Server::start_with(|command| {
+            command.arg("--enable-pprof");
+        });
+        // Symbolization takes several seconds on a busy machine.
+        let is_over = AtomicBool::new(false);
+        let (profile, refused, text) = thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| put_until(&server, &is_over));
+            }
+            let profile = scope.spawn(|| take(&server, "seconds=3"));
+            thread::sleep(Duration::from_millis(500));
+            let refused = take(&server, "seconds=1");
+            let profile = profile.join().expect("a profile");
+            let text = take(&server, "seconds=3&debug=1");
+            is_over.store(true, Relaxed);
+            (profile, refused, text)
+        });
+        let read = |(status, body)| (status, String::from_utf8(body).expect("text"));
+
+        let mut bytes = Vec::new();
+        GzDecoder::new(&profile.1[..]).read_to_end(&mut bytes).expect("compressed");
+        let profile = Profile::decode(&bytes[..]).expect("a profile");
+        assert!(profile.texts.iter().any(|text| text.starts_with("cored::")), "{profile:?}");
+        // Files are known if the build has line tables, which contain short names such as
+        // `{closure#0}`.
+        for Function { name, file } in &profile.functions {
+            let [name, file] = [name, file].map(|number| &profile.texts[*number as usize]);
+            let is_own = ["/src/", "/crates/"]
+                .iter()
+                .any(|at| file.starts_with(&[env!("CARGO_MANIFEST_DIR"), at].concat()));
+            assert!(!is_own || name.contains("::") || name == "main", "{name} in {file}");
+        }
+        let is_whole = |sample: &&Sample| sample.locations.len() > 5 && sample.values.len() == 2;
+        let whole = profile.samples.iter().filter(is_whole).count();
+        assert!(whole > profile.samples.len() / 2, "{profile:?}");
+        let message = "Could not enable CPU profiling: cpu profiling already in use\n";
+        assert_eq!(read(refused), (500, message.to_owned()));
+        let (status, text) = read(text);
+        let count = |line: &str| line.rsplit_once(' ')?.1.parse::<u64>().ok();
+        assert!(status == 200 && text.contains(";cored::"), "{text}");
+        assert!(text.lines().all(|line| count(line) > Some(0)), "{text}");
+        server.assert_serves();
+    }
+}

@@ -1,0 +1,136 @@
+//! A member with little memory is killed repeatedly while clients write as fast as they can, and
+//! every recovery must fit in the limit. The tests need permission to create a cgroup, which root
+//! usually has, and are skipped otherwise.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::common;
+use crate::common::http::{b64, number};
+use crate::common::{Http, Process, Server};
+use serde_json::{Value, json};
+
+const MEMORY_BYTES: u64 = 128 << 20;
+
+const KILLS: usize = 4;
+
+/// The member is killed after this long or this many keys, whichever comes first.
+const RUN: Duration = Duration::from_secs(6);
+const RUN_KEYS: usize = 400_000;
+
+const CLIENTS: usize = 4;
+
+/// Keys that a client writes with one request.
+const TXN_KEYS: usize = 100;
+
+/// A cgroup with a memory limit. All its processes must have exited before it is dropped.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    /// `None` without permission to create one.
+    fn create(name: &str, memory_bytes: u64) -> Option<Cgroup> {
+        let versions =
+            [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
+        versions.into_iter().find_map(|(root, limit)| {
+            let group = Path::new(root).join(format!("cored-test-{name}-{}", std::process::id()));
+            fs::create_dir(&group).ok()?;
+            let group = Cgroup(group);
+            fs::write(group.0.join(limit), memory_bytes.to_string()).ok()?;
+            Some(group)
+        })
+    }
+
+    /// Starts the command's process in this group.
+    fn add(&self, command: &mut Command) {
+        let processes = File::options().write(true).open(self.0.join("cgroup.procs"));
+        let processes = processes.expect("a list of processes");
+        let enter = move || {
+            // SAFETY: the call reads one byte. "0" is the calling process.
+            match unsafe { libc::write(processes.as_raw_fd(), c"0".as_ptr().cast(), 1) } {
+                1 => Ok(()),
+                _ => Err(io::Error::last_os_error()),
+            }
+        };
+        // SAFETY: between fork and exec the closure allocates nothing and takes no lock.
+        unsafe { command.pre_exec(enter) };
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+}
+
+/// Writes new keys until it is time to kill the member. Returns how many.
+fn write(port: u16, run: usize) -> usize {
+    let (written, end) = (AtomicUsize::new(0), Instant::now() + RUN);
+    thread::scope(|scope| {
+        for client in 0..CLIENTS {
+            let written = &written;
+            scope.spawn(move || {
+                let mut http = Http::connect(port);
+                for txn in 0.. {
+                    if Instant::now() > end || written.load(Relaxed) >= RUN_KEYS {
+                        return;
+                    }
+                    let put = |n| {
+                        let key = b64(format!("{run}/{client}/{txn:06}/{n:02}"));
+                        json!({ "request_put": { "key": key, "value": b64("12345678") } })
+                    };
+                    let puts: Vec<Value> = (0..TXN_KEYS).map(put).collect();
+                    let answer = http.call("/v3/kv/txn", &json!({ "success": puts }));
+                    assert_eq!(answer.expect("a response").0, 200);
+                    written.fetch_add(TXN_KEYS, Relaxed);
+                }
+            });
+        }
+    });
+    written.into_inner()
+}
+
+/// The first run has no memory limit, so it takes no checkpoint and leaves all data in the WAL.
+#[test]
+fn startup_without_enough_memory_reports_how_much_it_needs() {
+    let Some(cgroup) = Cgroup::create("less", 160 << 20) else {
+        return common::left_out("permission to create a cgroup with a memory limit");
+    };
+    let mut server = Server::start();
+    let value = "v".repeat(1 << 20);
+    for n in 0..100 {
+        server.put(&n.to_string(), &value);
+    }
+    server.process.kill();
+    let mut command = server.place.command();
+    cgroup.add(&mut command);
+    let (status, text) = Process::spawn(&mut command).end();
+    assert_eq!(status.code(), Some(11), "{text}");
+    assert!(text.contains("the memory for this process"), "{text}");
+    server.start_again();
+    assert_eq!(server.get("99").as_deref(), Some(&*value));
+}
+
+#[test]
+fn a_killed_member_has_enough_memory_to_recover() {
+    let Some(cgroup) = Cgroup::create("killed", MEMORY_BYTES) else {
+        return common::left_out("permission to create a cgroup with a memory limit");
+    };
+    let mut server = Server::start_with(|command| cgroup.add(command));
+    let mut keys = 0;
+    for run in 0..KILLS {
+        keys += write(server.place.client, run);
+        server.process.kill();
+        server.start_again_with(|command| cgroup.add(command));
+        let all = json!({ "key": b64("\0"), "range_end": b64("\0"), "count_only": true });
+        let (status, answer) = server.call("/v3/kv/range", &all);
+        assert_eq!((status, number(&answer["count"])), (200, keys as i64), "{answer}");
+    }
+    println!("{keys} keys, {} MB at most", server.peak_memory_bytes() >> 20);
+}

@@ -1,0 +1,408 @@
+//! Startup, startup failures and shutdown as an operator or script sees them: exit codes, messages,
+//! signals, and the data after a restart.
+
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpListener;
+use std::os::fd::{FromRawFd as _, OwnedFd};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::common;
+use crate::common::http::{b64, number};
+use crate::common::{Http, Place, Process, Server, free_port};
+
+/// Runs a command. It must fail and print all of `parts`.
+fn refuses(command: &mut Command, parts: &[&str]) -> String {
+    let (status, text) = Process::spawn(command).end();
+    assert!(status.code().is_some_and(|code| code != 0), "exited with {status}:\n{text}");
+    let low = text.to_lowercase();
+    for part in parts {
+        assert!(low.contains(&part.to_lowercase()), "no {part:?} in:\n{text}");
+    }
+    assert!(!low.contains("panicked"), "it panicked:\n{text}");
+    text
+}
+
+#[test]
+fn a_taken_port_is_reported() {
+    let place = Place::new();
+    let _taken = TcpListener::bind(("127.0.0.1", place.client)).expect("a free port");
+    refuses(&mut place.command(), &["address already in use", &place.client.to_string()]);
+}
+
+/// Opens a pseudoterminal. The first end reads what a process writes to the second.
+fn terminal() -> (File, OwnedFd) {
+    let (mut ours, mut theirs) = (-1, -1);
+    let none = std::ptr::null_mut();
+    // SAFETY: the call writes two new descriptors that nothing else owns. The name and settings
+    // arguments may be null.
+    unsafe {
+        assert_eq!(
+            libc::openpty(&raw mut ours, &raw mut theirs, none, none.cast(), none.cast()),
+            0
+        );
+        (File::from_raw_fd(ours), OwnedFd::from_raw_fd(theirs))
+    }
+}
+
+#[test]
+fn a_terminal_shows_plain_lines() {
+    if common::stand_in() {
+        return;
+    }
+    let place = Place::new();
+    let (output, stderr) = terminal();
+    let open = format!("http://0.0.0.0:{}", place.client);
+    let mut command = place.command();
+    command.args(["--listen-client-urls", &open]).stderr(Stdio::from(stderr));
+    let mut child = command.spawn().expect("the server's binary starts");
+    // The command also holds the terminal open, which would keep the reader from seeing EOF.
+    drop(command);
+    let mut text = String::new();
+    for line in BufReader::new(output).lines() {
+        // On Linux, reading fails once the other end is closed.
+        let Ok(line) = line else { break };
+        text.push_str(&line);
+        text.push('\n');
+        if line.starts_with("warning: ") {
+            break;
+        }
+    }
+    child.kill().expect("it runs");
+    child.wait().expect("it exits");
+    assert!(text.starts_with("cored "), "{text}");
+    let data = place.data().display().to_string();
+    for part in [&open, &data, "2 GiB", "coredctl", "warning: anyone who can reach"] {
+        assert!(text.contains(part), "no {part:?} in:\n{text}");
+    }
+}
+
+#[test]
+fn a_data_directory_serves_one_process() {
+    let mut server = Server::start();
+    if common::stand_in() {
+        return; // etcd waits for the lock instead.
+    }
+    let mut second = common::command(&server.place.data(), free_port(), free_port());
+    let text = refuses(&mut second, &["data.etcd"]).to_lowercase();
+    assert!(text.contains("lock") || text.contains("in use"), "{text}");
+    server.assert_serves();
+}
+
+#[test]
+fn a_directory_that_is_not_ours_is_left_alone() {
+    if common::stand_in() {
+        return;
+    }
+    let place = Place::new();
+    let member = place.data().join("member/snap");
+    std::fs::create_dir_all(&member).expect("a directory");
+    std::fs::write(member.join("db"), b"of an etcd").expect("a file");
+    refuses(&mut place.command(), &["data.etcd"]);
+    assert_eq!(std::fs::read(member.join("db")).expect("still there"), b"of an etcd");
+    let entries = std::fs::read_dir(place.data()).expect("a directory").count();
+    assert_eq!(entries, 1, "something was written into a foreign directory");
+}
+
+#[test]
+fn a_directory_that_can_not_be_created_is_reported() {
+    let mut command =
+        common::command(std::path::Path::new("/proc/cored-test/data"), free_port(), free_port());
+    refuses(&mut command, &["/proc/cored-test"]);
+}
+
+#[test]
+fn the_number_of_lanes_is_fixed() {
+    if common::stand_in() {
+        return;
+    }
+    let mut server = Server::start_with(|command| {
+        command.args(["--lanes", "3"]);
+    });
+    server.put("k", "1");
+    assert!(server.stop().0.success());
+    refuses(server.place.command().args(["--lanes", "2"]), &["lanes", "3", "2"]);
+    // The same value or none is accepted. The number of cores may change.
+    for args in [&["--lanes", "3"][..], &[], &["--cores", "1"]] {
+        let mut process = Process::spawn(server.place.command().args(args));
+        assert!(process.output.wait_for(common::READY, 0), "{args:?}:\n{}", process.output.text());
+        assert_eq!(server.get("k").as_deref(), Some("1"), "with {args:?}");
+        process.signal(libc::SIGTERM);
+        assert!(process.end().0.success(), "with {args:?}");
+    }
+}
+
+#[test]
+fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
+    if common::stand_in() {
+        return;
+    }
+    // Kill the server, so that all data is in the logs. The mapping of lanes to logs depends on the
+    // number of cores.
+    let mut server = Server::start_with(|command| {
+        command.args(["--lanes", "3"]);
+    });
+    let keys: Vec<_> = (0..30).map(|n| format!("{}/{n}", n % 7)).collect();
+    for (round, cores) in ["1", "2", "1"].into_iter().enumerate() {
+        for key in &keys {
+            server.put(key, &format!("{round} of {key}"));
+        }
+        server.process.kill();
+        server.start_again_with(|command| {
+            command.args(["--cores", cores]);
+        });
+        for key in &keys {
+            assert_eq!(server.get(key), Some(format!("{round} of {key}")), "with {cores} cores");
+        }
+    }
+}
+
+#[test]
+fn an_unknown_flag_gets_the_usual_error() {
+    let place = Place::new();
+    let text = refuses(
+        place.command().arg("--no-such-flag=1"),
+        &["flag provided but not defined: -no-such-flag"],
+    );
+    let status = Process::spawn(place.command().arg("--no-such-flag=1")).end().0;
+    assert_eq!(status.code(), Some(2), "{text}");
+}
+
+#[test]
+fn version_and_help_exit_successfully() {
+    for (flag, part) in [("--version", "etcd Version: 3.7.3"), ("--help", "--listen-client-urls")] {
+        let (status, text) = Process::spawn(Command::new(common::binary()).arg(flag)).end();
+        assert!(status.success() && text.contains(part), "{flag}: {status}\n{text}");
+    }
+}
+
+#[test]
+fn invalid_flag_values_are_rejected() {
+    for args in [
+        ["--listen-client-urls", "nonsense"],
+        ["--listen-client-urls", "http://127.0.0.1"],
+        ["--heartbeat-interval", "many"],
+        ["--election-timeout", "100"],
+    ] {
+        refuses(Place::new().command().args(args), &[]);
+    }
+}
+
+#[test]
+fn a_signal_stops_the_server_cleanly_under_load() {
+    for signal in [libc::SIGTERM, libc::SIGINT] {
+        let mut server = Server::start();
+        let port = server.place.client;
+        let writers: Vec<_> = (0..4)
+            .map(|writer| {
+                std::thread::spawn(move || {
+                    let mut http = Http::connect(port);
+                    let mut acknowledged = 0;
+                    while let Ok(Ok(_)) =
+                        http.put(&format!("stop/{writer}"), &format!("{}", acknowledged + 1))
+                    {
+                        acknowledged += 1;
+                    }
+                    acknowledged
+                })
+            })
+            .collect();
+        // Wait until each writer has written something; otherwise its key may not exist.
+        while (0..4).any(|writer| server.get(&format!("stop/{writer}")).is_none()) {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        server.process.signal(signal);
+        let (status, text) = server.process.end();
+        assert!(stopped_by(status, signal), "{status}:\n{text}");
+        let acknowledged: Vec<u64> =
+            writers.into_iter().map(|w| w.join().expect("a writer")).collect();
+        server.start_again();
+        for (writer, acknowledged) in acknowledged.into_iter().enumerate() {
+            let value = server.get(&format!("stop/{writer}")).expect("a value");
+            let value: u64 = value.parse().expect("a number");
+            assert!(
+                value == acknowledged || value == acknowledged + 1,
+                "writer {writer} had {acknowledged} acknowledged, {value} is there"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_signal_interrupts_a_startup_that_waits_for_the_disk() {
+    if common::stand_in() {
+        return;
+    }
+    let mut server = Server::start();
+    server.put("k", "v");
+    server.process.kill();
+    // Simulate the kernel, which holds these locks until a killed process's writes complete.
+    let logs = std::fs::read_dir(server.place.member().join("wal")).expect("the logs").flatten();
+    let held: Vec<_> = logs.map(|log| File::open(log.path()).expect("a segment")).collect();
+    held.iter().for_each(|log| log.lock().expect("its process has exited"));
+    for signal in [libc::SIGTERM, libc::SIGINT] {
+        let mut process = Process::spawn(&mut server.place.command());
+        let waits = process.output.wait_for("the writes of a killed process", 0);
+        assert!(waits, "{}", process.output.text());
+        process.signal(signal);
+        let (status, text) = process.end();
+        assert!(status.success() && text.contains("during the start"), "{status}:\n{text}");
+    }
+    drop(held);
+    server.start_again();
+    assert_eq!(server.get("k").as_deref(), Some("v"));
+}
+
+/// cored exits with code 0, whereas etcd is terminated by the signal.
+fn stopped_by(status: std::process::ExitStatus, signal: i32) -> bool {
+    use std::os::unix::process::ExitStatusExt;
+    status.success() || (common::stand_in() && status.signal() == Some(signal))
+}
+
+#[test]
+fn idle_connections_and_watches_do_not_delay_shutdown() {
+    if common::stand_in() {
+        return; // etcd waits for the gateway's watches for as long as they last.
+    }
+    let mut server = Server::start();
+    let idle: Vec<_> = (0..50).map(|_| server.socket()).collect();
+    let body = json!({"create_request": {"key": b64("k")}});
+    let mut watch = server.http().stream("/v3/watch", &body).expect("a watch");
+    watch.next().expect("created");
+    let (status, text) = server.stop();
+    assert!(status.success(), "{status}:\n{text}");
+    drop((idle, watch));
+}
+
+#[test]
+fn a_restart_keeps_everything() {
+    let mut server = Server::start();
+    for i in 0..200 {
+        server.put(&format!("keep/{}", i % 50), &format!("{i}"));
+    }
+    let range = json!({"key": b64("keep/"), "range_end": b64("keep0")});
+    let lease = json!({"ID": "77", "TTL": "5000"});
+    assert_eq!(server.call("/v3/lease/grant", &lease).0, 200);
+    let leased = json!({"key": b64("keep/leased"), "value": b64("x"), "lease": "77"});
+    assert_eq!(server.call("/v3/kv/put", &leased).0, 200);
+    assert_eq!(server.call("/v3/kv/compaction", &json!({"revision": "100"})).0, 200);
+    let before = server.call("/v3/kv/range", &range).1;
+    let hash = server.call("/v3/maintenance/hashkv", &json!({})).1["hash"].clone();
+    let members = server.call("/v3/cluster/member/list", &json!({})).1["members"].clone();
+    for crash in [false, true, true] {
+        if crash {
+            server.crash();
+        } else {
+            assert!(stopped_by(server.stop().0, libc::SIGTERM));
+            server.start_again();
+        }
+        let after = server.call("/v3/kv/range", &range).1;
+        assert_eq!(after["kvs"], before["kvs"]);
+        assert_eq!(after["header"]["revision"], before["header"]["revision"]);
+        assert_eq!(after["header"]["cluster_id"], before["header"]["cluster_id"]);
+        assert_eq!(after["header"]["member_id"], before["header"]["member_id"]);
+        assert_eq!(server.call("/v3/maintenance/hashkv", &json!({})).1["hash"], hash);
+        assert_eq!(server.call("/v3/cluster/member/list", &json!({})).1["members"], members);
+        let (_, old) =
+            server.call("/v3/kv/range", &json!({"key": b64("keep/1"), "revision": "99"}));
+        assert_eq!(old["message"], "etcdserver: mvcc: required revision has been compacted");
+        let (_, ttl) = server.call("/v3/lease/timetolive", &json!({"ID": "77", "keys": true}));
+        assert_eq!(ttl["grantedTTL"], "5000", "{ttl}");
+        assert_eq!(ttl["keys"], json!([b64("keep/leased")]), "{ttl}");
+        assert!(number(&ttl["TTL"]) > 4000, "{ttl}");
+    }
+    let next = server.put("keep/next", "1");
+    assert_eq!(
+        next,
+        number(&before["header"]["revision"]) + 1,
+        "no revision is skipped or used again"
+    );
+}
+
+#[test]
+fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
+    if common::stand_in() {
+        return;
+    }
+    let mut server = Server::start();
+    let value = "v".repeat(16 << 10);
+    for i in 0..200 {
+        server.put(&format!("last/{i}"), &value);
+    }
+    let lease = json!({"ID": "77", "TTL": "5000"});
+    assert_eq!(server.call("/v3/lease/grant", &lease).0, 200);
+    let hash = server.call("/v3/maintenance/hashkv", &json!({})).1["hash"].clone();
+    let (status, text) = server.stop();
+    assert!(status.success() && text.contains("made a checkpoint"), "{status}:\n{text}");
+    server.start_again();
+    assert_eq!(server.call("/v3/maintenance/hashkv", &json!({})).1["hash"], hash);
+    let (_, ttl) = server.call("/v3/lease/timetolive", &json!({"ID": "77"}));
+    assert!(number(&ttl["TTL"]) > 4000, "{ttl}");
+    assert_eq!(server.get("last/199"), Some(value));
+    // Nothing was written, so no new checkpoint is needed.
+    let (status, text) = server.stop();
+    assert!(status.success() && !text.contains("made a checkpoint"), "{status}:\n{text}");
+}
+
+/// The server must respond promptly after 300 ms pauses, such as virtual machines experience.
+/// `CORED_STOPS` sets the number of pauses (150 catch a scheduler that sleeps with runnable tasks),
+/// and `CORED_STOP_GAP_MS` the longest allowed delay after one. The goal is 100 ms, but the default
+/// is much higher because a single write to a shared disk can take most of a second.
+#[test]
+fn the_server_responds_promptly_after_a_pause() {
+    let stops = common::count("CORED_STOPS", 10);
+    let gap_max = Duration::from_millis(common::count("CORED_STOP_GAP_MS", 2000) as u64);
+    // Two servers, with and without io_uring.
+    let worst = [stops.div_ceil(2), stops / 2].map(silence_after_stops);
+    println!("{stops} pauses; the longest time without a response after one was {worst:?}");
+    assert!(worst.iter().all(|worst| *worst <= gap_max), "no response for {worst:?} after a pause");
+}
+
+/// Starts a server and pauses it `stops` times. Returns the longest wait for a response after a
+/// pause.
+fn silence_after_stops(stops: usize) -> Duration {
+    let server = Server::start();
+    let over = Arc::new(AtomicBool::new(false));
+    let started = Instant::now();
+    let writers: Vec<_> = (0..4)
+        .map(|writer| {
+            let (over, port) = (over.clone(), server.place.client);
+            std::thread::spawn(move || {
+                let mut http = Http::connect(port);
+                let mut answers = Vec::new();
+                while !over.load(Ordering::Relaxed) {
+                    http.put(&format!("stops/{writer}"), "v")
+                        .expect("a response")
+                        .expect("accepted");
+                    answers.push(started.elapsed());
+                }
+                answers
+            })
+        })
+        .collect();
+    let mut resumed = Vec::new();
+    for _ in 0..stops {
+        std::thread::sleep(Duration::from_millis(120));
+        server.process.signal(libc::SIGSTOP);
+        std::thread::sleep(Duration::from_millis(300));
+        server.process.signal(libc::SIGCONT);
+        resumed.push(started.elapsed());
+    }
+    std::thread::sleep(Duration::from_millis(200));
+    over.store(true, Ordering::Relaxed);
+    let mut worst = Duration::ZERO;
+    for writer in writers {
+        let answers = writer.join().expect("a writer");
+        for resumed in &resumed {
+            let first =
+                answers.iter().find(|at| *at > resumed).expect("a response after each pause");
+            worst = worst.max(*first - *resumed);
+        }
+    }
+    worst
+}
