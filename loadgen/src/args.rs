@@ -215,7 +215,6 @@ impl Args {
     /// The arguments for one --sweep step at this rate. Unless --duration is given, a step lasts
     /// long enough for 2,000 requests (at most two minutes), and for a 5 % overload to build up a
     /// delay of --slo.
-    #[must_use]
     pub fn step(&self, rate_per_s: u64) -> Args {
         let rate_per_s = rate_per_s as f64;
         let enough_s = (2_000.0 / rate_per_s).clamp(5.0, 120.0).max(20.0 * self.slo.as_secs_f64());

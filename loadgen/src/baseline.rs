@@ -92,7 +92,6 @@ impl Baseline {
     }
 
     /// Formats the comparison for the terminal.
-    #[must_use]
     pub fn table(&self, now: &Value) -> String {
         let mut out =
             format!("\ncompared with {}\n{:<32}{:>12}{:>12}\n", self.name, "", "before", "now");
@@ -108,7 +107,6 @@ impl Baseline {
     }
 
     /// The comparison and the earlier result, for the HTML page.
-    #[must_use]
     pub fn json(&self, now: &Value) -> Value {
         let row = |row: &Row| {
             json!({

@@ -25,7 +25,6 @@ pub struct Login {
 
 impl Login {
     /// Sends nothing yet.
-    #[must_use]
     pub fn new(name: String, password: String) -> Login {
         Login { request: frame(&AuthenticateRequest { name, password }) }
     }
@@ -72,7 +71,6 @@ impl Rpc {
     ];
 
     /// The HTTP/2 path of the method.
-    #[must_use]
     pub fn path(self) -> &'static str {
         match self {
             Rpc::Range => "/etcdserverpb.KV/Range",
@@ -152,7 +150,6 @@ pub struct Connection {
 
 impl Connection {
     /// A connection to `endpoint`. With a `login`, it logs in each time it connects. Sends nothing yet.
-    #[must_use]
     pub fn new(endpoint: &Endpoint, login: Option<Login>) -> Rc<Connection> {
         Rc::new(Connection {
             endpoint: endpoint.clone(),
@@ -245,7 +242,6 @@ pub struct Caller {
 
 impl Caller {
     /// A caller on `connection`.
-    #[must_use]
     pub fn new(connection: Rc<Connection>) -> Caller {
         Caller { connection, client: None }
     }

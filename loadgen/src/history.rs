@@ -68,7 +68,6 @@ impl History {
     }
 
     /// The points for the HTML page. Leading empty bands are omitted.
-    #[must_use]
     pub fn json(&self) -> Value {
         let point = |point: &Point| {
             let first = point.bands.iter().position(|&count| count > 0).unwrap_or(0);

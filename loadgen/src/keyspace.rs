@@ -31,7 +31,6 @@ impl KeyNames {
     }
 
     /// The number of the key with this name, if it is one of these names.
-    #[must_use]
     pub fn number(&self, name: &[u8]) -> Option<u64> {
         let digits = name.strip_prefix(&self.prefix[..])?;
         let ours = digits.len() == self.digits && digits.iter().all(u8::is_ascii_digit);
@@ -39,7 +38,6 @@ impl KeyNames {
     }
 
     /// The name of key `number`.
-    #[must_use]
     pub fn name(&self, mut number: u64) -> Vec<u8> {
         let mut name = Vec::with_capacity(self.prefix.len() + self.digits);
         name.extend_from_slice(&self.prefix);
@@ -136,7 +134,6 @@ pub struct KeyPicker {
 
 impl KeyPicker {
     /// A picker for `count` keys (at least one).
-    #[must_use]
     pub fn new(shape: Shape, count: u64) -> KeyPicker {
         let count = count.max(1);
         let zipf = match shape {
@@ -152,7 +149,6 @@ impl KeyPicker {
         KeyPicker { shape, count, next: Arc::default(), zipf, scatter }
     }
 
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }

@@ -43,7 +43,6 @@ pub enum Load {
 
 impl Load {
     /// The load and flags that a preset expands to.
-    #[must_use]
     pub fn preset(self) -> Option<(Load, String)> {
         let ycsb = |flags: &str| {
             (Load::Mix, format!("--key-space zipf --val-size 1000 --clients 32 {flags}"))

@@ -81,7 +81,6 @@ const BACKLOG_PAUSE: Duration = Duration::from_micros(500);
 
 impl Pacer {
     /// A pacer that follows `schedule` from `load_start`.
-    #[must_use]
     pub fn new(timeline: Timeline, left: Option<Arc<AtomicI64>>, schedule: Schedule) -> Rc<Pacer> {
         Rc::new(Pacer { timeline, left, schedule: RefCell::new(schedule), idle: Notify::new() })
     }

@@ -9,7 +9,6 @@ use crate::report::Report;
 const TEMPLATE: &str = include_str!("page.html");
 
 /// Renders the page. `summary` is the terminal output.
-#[must_use]
 pub fn page(report: &Report, baseline: Option<&Baseline>, summary: &str) -> String {
     let result = report.json();
     let data = json!({

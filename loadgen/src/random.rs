@@ -7,7 +7,6 @@ pub struct Random(u64);
 
 impl Random {
     /// Sequence number `stream` of `seed`. Different sequences are independent.
-    #[must_use]
     pub fn new(seed: u64, stream: u64) -> Random {
         let mut random = Random(seed ^ stream.wrapping_mul(0xd134_2543_de82_ef95));
         // Without this step, the first numbers of neighbouring sequences would be similar.

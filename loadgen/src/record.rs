@@ -17,7 +17,6 @@ const DIGITS: u8 = 3;
 const ERROR_TEXTS_MAX: usize = 20;
 
 /// An empty histogram of nanoseconds.
-#[must_use]
 pub fn latencies() -> Histogram<u64> {
     Histogram::new_with_bounds(LATENCY_MIN_NS, LATENCY_MAX_NS, DIGITS)
         .expect("the bounds are constants that fit")
@@ -72,7 +71,6 @@ pub struct Record {
 }
 
 impl Record {
-    #[must_use]
     pub fn new(kinds: usize) -> Record {
         Record { kinds: vec![KindRecord::new(); kinds], errors: BTreeMap::new() }
     }
@@ -127,7 +125,6 @@ impl Record {
     }
 
     /// The sum of all kinds.
-    #[must_use]
     pub fn total(&self) -> KindRecord {
         let mut total = KindRecord::new();
         for kind in &self.kinds {

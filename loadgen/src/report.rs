@@ -29,7 +29,6 @@ pub struct Report<'a> {
 impl Report<'_> {
     /// 0 on success; 3 if requests failed, the rate was not reached, or a sweep found no rate; 4 if
     /// a guarantee was violated.
-    #[must_use]
     pub fn exit_code(&self) -> u8 {
         let is_good = match self.sweep {
             Some(sweep) => sweep.highest().is_some(),
@@ -66,7 +65,6 @@ impl Report<'_> {
     }
 
     /// The human-readable result.
-    #[must_use]
     pub fn table(&self) -> String {
         let mut out = self.heading();
         let _ = writeln!(
@@ -223,7 +221,6 @@ impl Report<'_> {
     }
 
     /// The machine-readable result. Field names include their units.
-    #[must_use]
     pub fn json(&self) -> Value {
         let (plan, measured) = (&self.job.plan, self.measured);
         let mut kinds = Map::new();

@@ -39,7 +39,6 @@ pub struct Job {
 
 impl Job {
     /// The names of the recorded kinds, in the order of [`Record::kinds`].
-    #[must_use]
     pub fn names(&self) -> Vec<&'static str> {
         let kinds = self.plan.settings.mix.kinds().map(|kind| kind.name());
         kinds.chain(self.watch.iter().map(|_| "event")).collect()
@@ -47,7 +46,6 @@ impl Job {
 
     /// The headline figures of a record: the events if there are watchers, otherwise the sum of all
     /// kinds. Failures always cover all kinds.
-    #[must_use]
     pub fn main_part(&self, record: &Record) -> KindRecord {
         let total = record.total();
         if self.watch.is_none() {

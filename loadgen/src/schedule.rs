@@ -28,7 +28,6 @@ pub struct Schedule {
 impl Schedule {
     /// The schedule for part `share` of `shares` equal parts of `rate_per_s`. With even arrivals,
     /// the parts interleave to be evenly spaced overall.
-    #[must_use]
     pub fn new(
         arrivals: Arrivals,
         rate_per_s: f64,
@@ -51,7 +50,6 @@ impl Schedule {
     }
 
     /// When the next operation is due.
-    #[must_use]
     pub fn next_due_ns(&self) -> u64 {
         self.next_ns
     }

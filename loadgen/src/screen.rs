@@ -28,7 +28,6 @@ enum Style {
 
 impl Screen {
     /// Uses the live display if stderr is a terminal with cursor movement.
-    #[must_use]
     pub fn new(quiet: bool) -> Screen {
         let can_move = std::env::var_os("TERM").is_some_and(|term| term != "dumb");
         let style = match quiet {

@@ -53,7 +53,6 @@ pub struct Sweep {
 
 impl Sweep {
     /// A search that begins with `rate_per_s`.
-    #[must_use]
     pub fn new(slo: Duration, rate_per_s: Option<f64>) -> Sweep {
         let first_per_s = rate_per_s.map_or(FIRST_PER_S, |rate| (rate as u64).max(1));
         Sweep { slo, first_per_s, steps: Vec::new() }
@@ -76,7 +75,6 @@ impl Sweep {
 
     /// The rate to try next, or `None` when done. A failed run is retried once, since it may have
     /// been disturbed. A successful search ends with a run at the resulting rate.
-    #[must_use]
     pub fn next_rate(&self) -> Option<u64> {
         let Some(last) = self.steps.last() else { return Some(self.first_per_s) };
         if self.steps.len() == RUNS_MAX {
@@ -113,7 +111,6 @@ impl Sweep {
     }
 
     /// The highest rate that met the limit and is below every rate that failed twice.
-    #[must_use]
     pub fn highest(&self) -> Option<u64> {
         let end = self.lowest_failed().unwrap_or(u64::MAX);
         let held = self.steps.iter().filter(|step| step.holds && step.rate_per_s < end);
@@ -121,7 +118,6 @@ impl Sweep {
     }
 
     /// A human-readable summary of the result and its evidence.
-    #[must_use]
     pub fn conclusion(&self) -> String {
         let limit = milliseconds(u64::try_from(self.slo.as_nanos()).unwrap_or(u64::MAX));
         let mut out = match self.highest() {
@@ -154,7 +150,6 @@ impl Sweep {
         format!("held in {held} of {} runs, p99 {} ms", held + failed, p99s.join(" and "))
     }
 
-    #[must_use]
     pub fn json(&self) -> Value {
         let step = |step: &Step| {
             json!({

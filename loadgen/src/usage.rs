@@ -58,7 +58,6 @@ pub struct Spent {
 }
 
 impl Spent {
-    #[must_use]
     pub fn between(before: &Usage, after: &Usage) -> Spent {
         let own = after.own.saturating_sub(before.own);
         let servers = after.servers.saturating_sub(before.servers);
@@ -82,7 +81,6 @@ impl Spent {
 
 /// A one-line description of this machine: CPU, cores, memory and kernel. Anything missing from
 /// /proc is omitted.
-#[must_use]
 pub fn machine() -> String {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
@@ -103,7 +101,6 @@ pub fn machine() -> String {
 }
 
 /// The current and peak resident memory of a process, in KiB.
-#[must_use]
 pub fn resident_kib(pid: u32) -> Option<(u64, u64)> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let field = |name: &str| {

@@ -23,7 +23,6 @@ pub fn write_tag(value: &mut [u8], tag: u64) {
 }
 
 /// The tag at the start of a value, if it has one.
-#[must_use]
 pub fn read_tag(value: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(value.get(..TAG_BYTES)?).ok()?;
     u64::from_str_radix(text, 16).ok()
@@ -101,7 +100,6 @@ impl Acknowledged {
     }
 
     /// The numbers of all written keys, in order.
-    #[must_use]
     pub fn key_numbers(&self) -> Vec<u64> {
         let mut numbers: Vec<u64> = self.keys.keys().copied().collect();
         numbers.sort_unstable();
@@ -150,7 +148,6 @@ impl Acknowledged {
     }
 
     /// The verdict before any key is checked.
-    #[must_use]
     pub fn verdict(&self) -> Verdict {
         Verdict { out_of_order: self.out_of_order, ..Verdict::default() }
     }
@@ -178,7 +175,6 @@ pub struct Verdict {
 
 impl Verdict {
     /// Whether no acknowledged write is lost, changed or out of order.
-    #[must_use]
     pub fn is_good(&self) -> bool {
         self.lost == 0 && self.wrong == 0 && self.out_of_order == 0
     }

@@ -76,7 +76,6 @@ impl WatchCounts {
     }
 
     /// Whether every watcher received every event in order.
-    #[must_use]
     pub fn is_good(&self) -> bool {
         self.missed == 0 && self.out_of_order == 0
     }

@@ -13,7 +13,6 @@ const RANGE_KVS: u32 = 2;
 const RANGE_COUNT: u32 = 4;
 
 /// Encodes a message with its gRPC length prefix, in one allocation.
-#[must_use]
 pub fn frame(message: &impl Message) -> Bytes {
     let len_bytes = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + len_bytes);

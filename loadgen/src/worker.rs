@@ -69,7 +69,6 @@ pub struct ThreadStats {
 }
 
 impl ThreadStats {
-    #[must_use]
     pub fn new(kinds: usize) -> ThreadStats {
         ThreadStats {
             record: Mutex::new(Record::new(kinds)),
@@ -85,13 +84,11 @@ impl ThreadStats {
     }
 
     /// Successful requests so far, warm-up included.
-    #[must_use]
     pub fn answered(&self) -> u64 {
         self.answered.load(Ordering::Relaxed)
     }
 
     /// The highest revision of a write so far, or 0.
-    #[must_use]
     pub fn written_at(&self) -> i64 {
         self.written_at.load(Ordering::Relaxed)
     }

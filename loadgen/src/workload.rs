@@ -38,7 +38,6 @@ pub enum Kind {
 
 impl Kind {
     /// The name on the command line and in reports.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Kind::Put => "put",
@@ -70,7 +69,6 @@ pub struct Mix(Vec<(Kind, f64)>);
 
 impl Mix {
     /// Only `kind`.
-    #[must_use]
     pub fn only(kind: Kind) -> Mix {
         Mix(vec![(kind, 100.0)])
     }
@@ -81,7 +79,6 @@ impl Mix {
     }
 
     /// The share of a kind, from 0 to 1.
-    #[must_use]
     pub fn share(&self, kind: Kind) -> f64 {
         self.0.iter().filter(|(other, _)| *other == kind).map(|(_, percent)| percent / 100.0).sum()
     }
@@ -224,7 +221,6 @@ pub struct Workload {
 }
 
 impl Workload {
-    #[must_use]
     pub fn new(settings: Arc<Settings>, seed: u64, client: u32) -> Workload {
         // Random letters, so that values do not compress well. The same for all clients of a seed.
         let mut filler = Random::new(seed, u64::MAX);

@@ -49,7 +49,6 @@ pub struct Method {
 pub const METHODS: &[Method] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 /// The index of a method in [`METHODS`].
-#[must_use]
 pub fn index(service: &str, name: &str) -> Option<usize> {
     METHODS.iter().position(|method| (method.name, method.service) == (name, service))
 }

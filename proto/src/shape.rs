@@ -43,7 +43,6 @@ pub enum Kind {
 
 impl Kind {
     /// The name of the type in a `.proto` file; `enum` or `message` for the last two.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Kind::Bool => "bool",
@@ -66,7 +65,6 @@ pub struct Names {
 }
 
 /// Looks up a message by its full name. Returns `None` for health service messages.
-#[must_use]
 pub fn find(name: &str) -> Option<&'static Shape> {
     let at = tables::SHAPES.binary_search_by_key(&name, |shape| shape.name).ok()?;
     Some(tables::SHAPES[at])

@@ -46,7 +46,6 @@ pub struct Options {
 
 impl Options {
     /// Parses the arguments after `cored dev`. Returns `None` if they are invalid.
-    #[must_use]
     pub fn read(arguments: &[String]) -> Option<Options> {
         let mut options = Options { members: 3, data_dir: None };
         let mut arguments = arguments.iter();

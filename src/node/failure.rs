@@ -115,7 +115,6 @@ impl Failure {
     }
 
     /// Adds advice on replacing the member, if this is corruption and the member has peers.
-    #[must_use]
     pub(super) fn in_cluster(self, is_member: bool) -> Failure {
         match self.code() {
             EXIT_CORRUPT if is_member => Failure::Replaceable(Box::new(self)),
@@ -124,7 +123,6 @@ impl Failure {
     }
 
     /// The process exit code. 1 and 2 mean invalid flags, as in etcd.
-    #[must_use]
     pub fn code(&self) -> u8 {
         match self {
             Failure::System { .. } | Failure::Tls(_) | Failure::Token(_) | Failure::Cluster(_) => 1,

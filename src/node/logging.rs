@@ -71,7 +71,6 @@ pub fn finish() {
 }
 
 /// Whether the log goes to a terminal and no flag sets its format.
-#[must_use]
 pub fn is_for_people(config: &LogConfig) -> bool {
     config.format == LogFormat::Auto && io::stderr().is_terminal()
 }

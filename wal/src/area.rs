@@ -22,7 +22,6 @@ pub struct Area {
 }
 
 impl Area {
-    #[must_use]
     pub fn new(bytes: usize) -> Area {
         let mut buffer = Buffer::zeroed(bytes);
         let start = NonNull::new(buffer.as_mut_ptr()).expect("memory of a buffer");
@@ -31,7 +30,6 @@ impl Area {
 
     /// Returns an area of `bytes` for the next segment. Reuses this allocation, without clearing
     /// it, if it has that size and no slice of it is still alive.
-    #[must_use]
     pub(crate) fn reuse(mut self, bytes: usize) -> Area {
         if self.capacity() != bytes || Arc::get_mut(&mut self.memory).is_none() {
             return Area::new(bytes);
@@ -41,7 +39,6 @@ impl Area {
     }
 
     /// The size in bytes, rounded up to whole blocks.
-    #[must_use]
     pub fn capacity(&self) -> usize {
         self.memory.capacity()
     }
@@ -89,7 +86,6 @@ pub struct Arrived<'a> {
 
 impl Arrived<'_> {
     /// The byte range within the area.
-    #[must_use]
     pub fn range(&self) -> Range<usize> {
         self.area.handed_out..self.upto
     }

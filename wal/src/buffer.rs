@@ -24,7 +24,6 @@ pub struct Buffer {
 
 impl Buffer {
     /// An empty buffer that can hold `bytes`, rounded up to whole blocks, at least one.
-    #[must_use]
     pub fn with_capacity(bytes: usize) -> Buffer {
         let capacity_bytes = bytes.max(1).next_multiple_of(BLOCK_BYTES);
         let layout = layout(capacity_bytes);
@@ -39,14 +38,12 @@ impl Buffer {
     }
 
     /// A buffer of `bytes` zeros.
-    #[must_use]
     pub fn zeroed(bytes: usize) -> Buffer {
         let mut buffer = Buffer::with_capacity(bytes);
         buffer.len_bytes = bytes;
         buffer
     }
 
-    #[must_use]
     pub fn capacity(&self) -> usize {
         self.capacity_bytes
     }

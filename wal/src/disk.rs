@@ -26,14 +26,12 @@ pub fn last_words(message: &[&[u8]]) {
 }
 
 /// Whether the error means that the disk is full or the user's quota is exhausted.
-#[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether a retry may succeed: the disk [is full](is_full), or the process or system is out of
 /// file descriptors.
-#[must_use]
 pub fn is_temporary(error: &io::Error) -> bool {
     is_full(error) || matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }

@@ -56,7 +56,6 @@ pub enum Error {
 }
 
 impl Error {
-    #[must_use]
     pub fn is_full(&self) -> bool {
         matches!(self, Error::Io { source, .. } if is_full(source))
     }

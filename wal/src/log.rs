@@ -245,25 +245,21 @@ impl<D: Disk> Log<D> {
     }
 
     /// All records up to this one are durable.
-    #[must_use]
     pub fn durable(&self) -> Sequence {
         Sequence(self.durable)
     }
 
     /// Whether a record was appended that is not durable yet.
-    #[must_use]
     pub fn pending(&self) -> bool {
         !self.queue.is_empty() || !self.in_flight.is_empty()
     }
 
     /// Number of writes in flight: 0, 1 or 2.
-    #[must_use]
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
     /// Bytes appended but not yet submitted to the disk.
-    #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         self.queue.waiting_bytes()
     }
@@ -292,7 +288,6 @@ impl<D: Disk> Log<D> {
 
     /// When [`Log::tick`] should next be called, possibly in the past. `None` while writes are in
     /// flight (check again after [`Log::complete`]), or if the log is idle and sealed.
-    #[must_use]
     pub fn next_tick_ms(&self) -> Option<u64> {
         if self.failed.is_some() || self.pending() || self.is_sealed() {
             return None;
@@ -302,32 +297,27 @@ impl<D: Disk> Log<D> {
 
     /// Whether the disk has operations in flight. [`Log::wake_fd`] becomes readable when one
     /// completes.
-    #[must_use]
     pub fn is_busy(&self) -> bool {
         self.disk.is_busy()
     }
 
     /// A descriptor that becomes readable when [`Log::complete`] has something to do.
-    #[must_use]
     pub fn wake_fd(&self) -> Option<RawFd> {
         self.disk.wake_fd()
     }
 
     /// The position at which the next group will be written, unless it needs a new segment.
-    #[must_use]
     pub fn position(&self) -> Position {
         Position { segment: self.current.header.segment, offset_bytes: self.current.offset_bytes }
     }
 
     /// The segment in which this record begins; for a record that is not written yet, a lower
     /// bound. `None` if the segment was recycled.
-    #[must_use]
     pub fn segment_of(&self, sequence: Sequence) -> Option<u64> {
         let begins = self.segments.begins.iter().rev();
         begins.filter(|&(_, &first)| first <= sequence.0).map(|(&segment, _)| segment).next()
     }
 
-    #[must_use]
     pub fn oldest_segment(&self) -> u64 {
         let oldest = self.segments.begins.keys().next();
         oldest.copied().unwrap_or(self.current.header.segment)
@@ -357,7 +347,6 @@ impl<D: Disk> Log<D> {
     }
 
     /// Counters since the log was opened.
-    #[must_use]
     pub fn stats(&self) -> Stats {
         self.stats
     }

@@ -68,7 +68,6 @@ impl Options {
     /// The maximum size of all carried state (see `Log::set_carry`), frame headers included: a
     /// quarter of the smallest segment. So the carried state and one whole group always fit into a
     /// segment.
-    #[must_use]
     pub fn carry_bytes_max(&self) -> usize {
         usize::try_from(self.first_segment_bytes() / 4).unwrap_or(usize::MAX)
     }

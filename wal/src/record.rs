@@ -60,7 +60,6 @@ pub struct Header {
 
 impl Header {
     /// Whether the frame was written for this file offset. Detects misdirected writes.
-    #[must_use]
     pub fn belongs_at(&self, offset_bytes: u64) -> bool {
         u64::from(self.place) * FRAME_ALIGN as u64 == offset_bytes
     }
@@ -76,7 +75,6 @@ pub struct Frame<'a> {
 }
 
 /// Size of a frame with this much payload, padding included.
-#[must_use]
 pub fn frame_bytes(payload_bytes: usize) -> usize {
     (HEADER_BYTES + payload_bytes).next_multiple_of(FRAME_ALIGN)
 }
@@ -121,14 +119,12 @@ pub(crate) fn finish(
 }
 
 /// Whether the bytes at `at` carry this segment's tag. Does not verify the checksum.
-#[must_use]
 pub fn is_marked(bytes: &[u8], at: usize, key: Key) -> bool {
     bytes.len() >= at + HEADER_BYTES && read_u32(bytes, at + 4) == key.mark
 }
 
 /// Decodes the frame at `at` if its tag, flags and checksum are valid. Does not check whether it
 /// belongs at that offset.
-#[must_use]
 pub fn decode(bytes: &[u8], at: usize, key: Key) -> Option<Frame<'_>> {
     if !is_marked(bytes, at, key) {
         return None;

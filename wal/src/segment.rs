@@ -56,7 +56,6 @@ pub struct Key {
 }
 
 impl Key {
-    #[must_use]
     pub fn new(log: u16, segment: u64, epoch: u64, salt: u64) -> Key {
         let mut bytes = [0; 26];
         bytes[0..2].copy_from_slice(&log.to_le_bytes());
@@ -74,7 +73,6 @@ impl Key {
 }
 
 impl SegmentHeader {
-    #[must_use]
     pub fn new(options: &Options, segment: u64, segment_bytes: u64, epoch: u64) -> SegmentHeader {
         SegmentHeader {
             log: options.log,
@@ -86,12 +84,10 @@ impl SegmentHeader {
         }
     }
 
-    #[must_use]
     pub fn key(&self) -> Key {
         Key::new(self.log, self.segment, self.epoch, self.salt)
     }
 
-    #[must_use]
     pub fn encode(&self) -> Buffer {
         let mut block = Buffer::zeroed(BLOCK_BYTES);
         block[0..8].copy_from_slice(&MAGIC);
@@ -154,7 +150,6 @@ impl SegmentHeader {
     }
 }
 
-#[must_use]
 pub fn file_name(log: u16, segment: u64) -> String {
     name(log, segment, "wal")
 }
@@ -166,7 +161,6 @@ pub(crate) fn name(log: u16, segment: u64, suffix: &str) -> String {
 
 /// The log, the segment and the suffix of a file name. The suffix is `wal` for a segment, `spare`
 /// for a file that will be reused, and `new` for one that is being created or removed.
-#[must_use]
 pub fn parse_name(name: &str) -> Option<(u16, u64, &str)> {
     let (numbers, suffix) = name.split_once('.')?;
     let (log, segment) = numbers.split_once('-')?;

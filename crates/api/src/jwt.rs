@@ -179,7 +179,6 @@ impl Jwt {
     }
 
     /// Returns the token's user and remaining lifetime, or `None` if the token is invalid.
-    #[must_use]
     pub fn verify(&self, token: &str) -> Option<(Principal, Duration)> {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;

@@ -182,7 +182,6 @@ pub struct Api {
 }
 
 impl Api {
-    #[must_use]
     pub fn new(
         settings: Settings,
         queue: Rc<RequestQueue>,
@@ -193,7 +192,6 @@ impl Api {
         Rc::new(Api { settings, queue, tokens, source, metrics, noted: Cell::default() })
     }
 
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

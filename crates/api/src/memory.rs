@@ -128,7 +128,6 @@ impl Memory {
     ///
     /// Waiting requests may total `waiting_bytes_max`, and one connection's may not exceed what
     /// remains of that. Further requests are rejected.
-    #[must_use]
     pub fn new(bytes_max: usize, waiting_bytes_max: usize, timeout: Duration) -> Memory {
         Memory(Rc::new(Shared {
             bytes_max,
@@ -144,13 +143,11 @@ impl Memory {
     }
 
     /// The duration of a round; see [`Account::begin_round`].
-    #[must_use]
     pub fn round(&self) -> Duration {
         self.0.round_time
     }
 
     /// Opens an account for a new connection.
-    #[must_use]
     pub fn account(&self) -> Account {
         Account(Some(Rc::new(Client {
             number: self.0.number(),
@@ -207,7 +204,6 @@ impl Shared {
 
 impl Account {
     /// The connection's ID on this core, or 0 for the default account.
-    #[must_use]
     pub fn number(&self) -> u64 {
         self.0.as_ref().map_or(0, |client| client.number)
     }
@@ -232,13 +228,11 @@ impl Account {
 
     /// Tracks watch events in flight. They use a separate memory pool, but have the same stall
     /// timeout as a backup.
-    #[must_use]
     pub fn sends_events(&self) -> Held {
         self.0.as_ref().map_or_else(Held::default, |client| Held::new(client, 0).sends_backup())
     }
 
     /// Whether any response is in flight.
-    #[must_use]
     pub fn is_sending(&self) -> bool {
         let Some(client) = &self.0 else { return false };
         client.sending.borrow().iter().any(|counts| *counts != Sending::NOTHING)
@@ -250,7 +244,6 @@ impl Account {
     /// - 1 round, if a connection that holds less memory has waited for a round;
     /// - 6 rounds, if any other connection has;
     /// - 60 rounds otherwise, and always for a backup, which holds no memory.
-    #[must_use]
     pub fn begin_round(&self) -> bool {
         let Some(client) = &self.0 else { return false };
         client.round.update(|round| round + 1);
@@ -375,7 +368,6 @@ impl Drop for Waits<'_> {
 
 impl Held {
     /// Whether no memory was reserved.
-    #[must_use]
     pub fn is_none(&self) -> bool {
         self.client.is_none()
     }
@@ -426,7 +418,6 @@ impl Held {
     }
 
     /// Resizes the reservation to the response's actual size and starts the stall timer.
-    #[must_use]
     pub fn sends(mut self, bytes: usize) -> Held {
         self.resize(bytes);
         self.taken();
@@ -435,7 +426,6 @@ impl Held {
 
     /// Starts the stall timer for a backup and releases the memory. Few backups run concurrently,
     /// and the connection's other requests must not wait for one to finish.
-    #[must_use]
     pub fn sends_backup(mut self) -> Held {
         self.is_patient = true;
         self.sends(0)

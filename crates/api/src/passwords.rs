@@ -66,7 +66,6 @@ struct Done {
 
 /// Truncates a password to the part that bcrypt uses, so that a huge one does not stay in memory
 /// while it is queued.
-#[must_use]
 pub fn significant(password: String) -> Vec<u8> {
     let mut bytes = password.into_bytes();
     bytes.truncate(PASSWORD_BYTES_MAX);
@@ -76,7 +75,6 @@ pub fn significant(password: String) -> Vec<u8> {
 
 impl Passwords {
     /// `cost` is the bcrypt cost: each increment doubles the work.
-    #[must_use]
     pub fn new(cost: u32) -> Passwords {
         let salts = RandomState::new();
         Passwords { cost, waiting: Mutex::default(), arrived: Condvar::new(), salts }
@@ -85,7 +83,6 @@ impl Passwords {
     /// Returns a dummy hash to verify an unknown user's password against, so that timing does not
     /// reveal which users exist. It differs by name, because jobs with the same password and hash
     /// are coalesced.
-    #[must_use]
     pub fn of_unknown(&self, user: &str) -> Bytes {
         format!("$2a${:02}${:016x}{:.<37}", self.cost, self.salts.hash_one(user), "").into()
     }

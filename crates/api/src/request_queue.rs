@@ -45,7 +45,6 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         let Inbox { requests, watch, abandoned, logins } = self;
         requests.is_empty() && watch.is_empty() && abandoned.is_empty() && logins.is_empty()
@@ -136,7 +135,6 @@ pub struct RequestQueue {
 }
 
 impl RequestQueue {
-    #[must_use]
     pub fn new(identity: Identity) -> Rc<RequestQueue> {
         Rc::new(RequestQueue {
             identity,
@@ -159,7 +157,6 @@ impl RequestQueue {
         })
     }
 
-    #[must_use]
     pub fn header(&self, revision: i64) -> pb::ResponseHeader {
         pb::ResponseHeader {
             cluster_id: self.identity.cluster_id,
@@ -169,13 +166,11 @@ impl RequestQueue {
         }
     }
 
-    #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
     /// Like [`RequestQueue::auth`], but returns an owned snapshot.
-    #[must_use]
     pub fn users(&self) -> Arc<Store> {
         Arc::clone(&self.auth.borrow())
     }
@@ -186,19 +181,16 @@ impl RequestQueue {
     }
 
     /// The cluster version, as seen by this core's engine.
-    #[must_use]
     pub fn version(&self) -> ClusterVersion {
         self.version.get()
     }
 
     /// Monotonic time in milliseconds. May be up to 100 ms stale.
-    #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.now_ms.get()
     }
 
     /// Whether this has been the only member ever since it started.
-    #[must_use]
     pub fn is_alone(&self) -> bool {
         self.is_alone.get()
     }
@@ -289,7 +281,6 @@ impl RequestQueue {
     }
 
     /// For the drive loop: drains the queue.
-    #[must_use]
     pub fn take(&self) -> Inbox {
         self.inbox.take()
     }
@@ -338,7 +329,6 @@ impl RequestQueue {
     }
 
     /// When the latest turn finished.
-    #[must_use]
     pub fn turn_ended(&self) -> Option<Instant> {
         self.turn_ended.get()
     }
@@ -373,7 +363,6 @@ impl RequestQueue {
     }
 
     /// Whether this cluster is a standby, which proxies calls to its source.
-    #[must_use]
     pub fn follows(&self) -> bool {
         self.follows.get()
     }
@@ -386,7 +375,6 @@ impl RequestQueue {
     }
 
     /// Completes once this cluster is not a standby.
-    #[must_use]
     pub fn followed(&self) -> TakeoverFuture<'_> {
         let number = self.next.get();
         self.next.set(number + 1);
@@ -394,7 +382,6 @@ impl RequestQueue {
     }
 
     /// The Raft term of lane 0.
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.term.get()
     }
@@ -427,14 +414,12 @@ impl RequestQueue {
     }
 
     /// Whether there are no requests and no watch streams.
-    #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.slots.borrow().is_empty()
             && self.streams.borrow().is_empty()
             && self.inbox.borrow().is_empty()
     }
 
-    #[must_use]
     pub fn in_flight(&self) -> usize {
         self.slots.borrow().len()
     }
@@ -480,7 +465,6 @@ pub struct WatchStream {
 impl WatchStream {
     /// Whether the engine is ready for requests. If not, the last task to call
     /// [`WatchStream::poll_next`] is woken when it is.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         self.queue.is_open.get()
     }

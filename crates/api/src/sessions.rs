@@ -52,7 +52,6 @@ pub struct Session {
 
 impl Sessions {
     /// Tokens expire after `ttl` without use.
-    #[must_use]
     pub fn new(ttl: Duration) -> Sessions {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         Sessions { ttl_ms, open: Mutex::default() }
@@ -60,7 +59,6 @@ impl Sessions {
 
     /// How long a core may cache a valid token. Cache hits are not recorded here, so tokens stay
     /// valid for this much longer than `ttl`.
-    #[must_use]
     pub fn grace_ms(&self) -> u64 {
         (self.ttl_ms / 8).min(1000)
     }
@@ -90,7 +88,6 @@ impl Sessions {
     }
 
     /// Looks up a token's session and resets its idle timer.
-    #[must_use]
     pub fn find(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Session> {
         let mut open = self.open();
         let session = open.sessions.get_mut(token)?;
@@ -107,7 +104,6 @@ impl Sessions {
     }
 
     /// Waits for another member to send this token. Returns `None` if the token is malformed.
-    #[must_use]
     pub fn arrival<'a>(&'a self, token: &'a str) -> Option<Arrival<'a>> {
         is_token(token).then_some(Arrival { sessions: self, token, number: None })
     }
@@ -181,7 +177,6 @@ fn is_token(text: &str) -> bool {
 /// Generates a token. The number after the dot is the revision; etcd uses the log index.
 ///
 /// Panics if the OS random source fails.
-#[must_use]
 pub fn token(revision: i64) -> String {
     const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let mut token = String::with_capacity(LETTERS + 21);

@@ -33,7 +33,6 @@ pub enum Code {
 
 impl Code {
     /// Converts a numeric code. Unrecognized ones map to `Unknown`.
-    #[must_use]
     pub fn of_number(number: u32) -> Code {
         use Code::*;
         let all = [
@@ -70,33 +69,28 @@ pub struct Status {
 }
 
 impl Status {
-    #[must_use]
     pub const fn fixed(code: Code, message: &'static str) -> Status {
         Status { code, message: Cow::Borrowed(message) }
     }
 
     /// An `Unimplemented` status with grpc-go's message.
-    #[must_use]
     pub fn unimplemented(method: &str) -> Status {
         let message = Cow::Owned(format!("method {method} not implemented"));
         Status { code: Code::Unimplemented, message }
     }
 
     /// The message, truncated for sending to the client.
-    #[must_use]
     pub fn text(&self) -> &str {
         &self.message[..self.message.floor_char_boundary(TEXT_BYTES_MAX)]
     }
 
     /// Formats the status as Go does. etcd reports watch request errors in this form.
-    #[must_use]
     pub fn in_go_words(&self) -> String {
         format!("rpc error: code = {:?} desc = {}", self.code, self.message)
     }
 
     /// Replaces the code with `Unknown`. etcd's lock and election services use it for all errors,
     /// because they are clients of their own server and pass its errors through.
-    #[must_use]
     pub fn into_unknown(self) -> Status {
         Status { code: Code::Unknown, ..self }
     }

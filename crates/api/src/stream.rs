@@ -64,7 +64,6 @@ impl Shared {
 }
 
 /// Creates a queue and returns its `(writer, reader)`.
-#[must_use]
 pub fn pair() -> (Responses, Requests) {
     let shared = Rc::new(RefCell::new(Shared::default()));
     (Responses(Rc::clone(&shared)), Requests(shared))
@@ -97,7 +96,6 @@ impl Requests {
     }
 
     /// Whether the producer is waiting for its last message to be sent before it releases memory.
-    #[must_use]
     pub fn is_last_awaited(&self) -> bool {
         self.0.borrow().waits_for_last
     }
@@ -164,7 +162,6 @@ impl Responses {
     }
 
     /// Whether the reader has taken all messages.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.borrow().queue.is_empty()
     }

@@ -76,7 +76,6 @@ impl Features {
     }
 
     /// Whether the gate is enabled. Panics if etcd has no such gate.
-    #[must_use]
     pub fn has(&self, name: &str) -> bool {
         let feature = FEATURES.iter().find(|feature| feature.name == name);
         self.is_on(feature.expect("a feature of etcd"))

@@ -55,7 +55,6 @@ pub struct Flag {
 
 impl Flag {
     /// Returns `value`, redacted if this flag is a secret.
-    #[must_use]
     pub fn shown<'a>(&self, value: &'a str) -> &'a str {
         if SECRETS.contains(&self.name) { "…" } else { value }
     }
@@ -132,7 +131,6 @@ const ONCE_EXPERIMENTAL: &[&str] = &[
 ];
 
 /// Looks up a flag by its current name or its name in older etcd releases.
-#[must_use]
 pub fn find(name: &str) -> Option<&'static Flag> {
     let renamed = name.strip_prefix("experimental-");
     let name = renamed.filter(|renamed| ONCE_EXPERIMENTAL.contains(renamed)).unwrap_or(name);

@@ -7,7 +7,6 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
 /// Formats bytes like `%q`.
-#[must_use]
 pub fn quoted(bytes: &[u8]) -> String {
     let mut out = String::from('"');
     for chunk in bytes.utf8_chunks() {
@@ -45,7 +44,6 @@ fn is_printable(c: char) -> bool {
 
 /// Parses a double-quoted or backquoted literal at the start of `text`, skipping whitespace.
 /// Returns its value and the remaining text.
-#[must_use]
 pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     let text = text.trim_start();
     if let Some(raw) = text.strip_prefix('`') {
@@ -105,7 +103,6 @@ fn push(value: &mut Vec<u8>, byte: u8) -> usize {
 
 /// Splits a line into words, honoring quotes. Double-quoted words are parsed by [`unquoted`];
 /// returns `None` if one is invalid.
-#[must_use]
 pub fn words(line: &str) -> Option<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -146,7 +143,6 @@ fn has_closing_quote(text: &str) -> bool {
 }
 
 /// Formats a duration, such as `1m2.5s` or `4.257389ms`.
-#[must_use]
 pub fn duration(duration: Duration) -> String {
     let nanos = duration.as_nanos();
     let fraction = |unit: u128, name: &str| {
@@ -173,7 +169,6 @@ pub fn duration(duration: Duration) -> String {
 }
 
 /// Formats an OS error as Go does.
-#[must_use]
 pub fn system(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()

@@ -31,7 +31,6 @@ Flags may be written with one dash or two, and are also read from the environmen
 --data-dir from CORED_DATA_DIR, and from ETCD_DATA_DIR.
 ";
 
-#[must_use]
 pub fn help() -> String {
     let mut text = USAGE.to_owned();
     let mut section = "";

@@ -141,7 +141,6 @@ pub struct Config {
 
 impl Config {
     /// The directory that holds all member state except a separate `--wal-dir`.
-    #[must_use]
     pub fn member_dir(&self) -> PathBuf {
         self.data_dir.join(MEMBER_DIR)
     }
@@ -278,7 +277,6 @@ pub enum Error {
 }
 
 /// The `--version` output: the lines that scripts expect from etcd, then cored's version.
-#[must_use]
 pub fn version_text() -> String {
     format!(
         "etcd Version: {ETCD_VERSION}\n\

@@ -58,13 +58,11 @@ impl Default for Tls {
 
 impl Tls {
     /// Whether the member has a certificate or will generate one.
-    #[must_use]
     pub fn has_certificate(&self) -> bool {
         self.pair.is_some() || self.auto
     }
 
     /// Whether the other side must present a certificate.
-    #[must_use]
     pub fn demands_certificate(&self) -> bool {
         self.trusted_ca_file.is_some() || self.client_cert_auth
     }

@@ -25,7 +25,6 @@ pub struct Url {
 
 impl Url {
     /// Parses and sorts a member's URLs as stored in the membership. `None` if any is invalid.
-    #[must_use]
     pub fn parse_all(texts: &[String]) -> Option<Vec<Url>> {
         let urls = texts.iter().map(|text| parse(text.trim()));
         let mut urls = urls.collect::<Result<Vec<_>, _>>().ok()?;
@@ -34,26 +33,22 @@ impl Url {
     }
 
     /// Whether the URL uses TLS.
-    #[must_use]
     pub fn is_secure(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
 
     /// Whether both URLs have the same host and port.
-    #[must_use]
     pub fn is_same_place(&self, other: &Url) -> bool {
         (&self.host, self.port) == (&other.host, other.port)
     }
 
     /// Whether this is a Unix socket.
-    #[must_use]
     pub fn is_local(&self) -> bool {
         matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
     }
 
     /// The address to listen on, if the host is an IP address or `localhost`. As in etcd,
     /// `localhost` means IPv4.
-    #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         let ip = match self.host.as_str() {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),

@@ -83,14 +83,12 @@ impl Failure {
     }
 
     /// Converts a failed call.
-    #[must_use]
     pub fn call(code: Code, error: &Error) -> Failure {
         let code = if let Error::Login(_) = error { Code::BadConnection } else { code };
         Failure::Command { code: code as u8, text: error.to_string(), advice: advice(error) }
     }
 
     /// Wraps the error text in `before` and `after`.
-    #[must_use]
     pub fn within(mut self, before: &str, after: &str) -> Failure {
         if let Failure::Command { text, .. } = &mut self {
             *text = format!("{before}{text}{after}");
@@ -99,7 +97,6 @@ impl Failure {
     }
 
     /// A hint on how to fix the error, if one is known.
-    #[must_use]
     pub fn advice(&self) -> Option<String> {
         match self {
             Failure::Command { advice, .. } => advice.clone(),
@@ -139,7 +136,6 @@ impl Failure {
     }
 
     /// The exit code.
-    #[must_use]
     pub fn code(&self) -> u8 {
         match self {
             Failure::Command { code, .. } => *code,
@@ -156,7 +152,6 @@ impl Failure {
 
 impl Failure {
     /// The exit code when invoked as etcdctl or etcdutl, which have fewer codes for backups.
-    #[must_use]
     pub fn etcd_code(&self) -> u8 {
         match self {
             Failure::Command { code, .. } => *code,

@@ -80,18 +80,15 @@ impl BackupFile {
         Ok(BackupFile { path, mapped, kind })
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
     /// The file's contents without the trailing checksum.
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         match has_checksum(self.mapped.len() as u64) {
             true => &self.mapped[..self.mapped.len() - SHA256_BYTES],
@@ -99,7 +96,6 @@ impl BackupFile {
         }
     }
 
-    #[must_use]
     pub fn has_checksum(&self) -> bool {
         has_checksum(self.mapped.len() as u64)
     }
@@ -156,7 +152,6 @@ pub struct Part {
 
 impl Part {
     /// The temporary path.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -117,7 +117,6 @@ impl Context {
     }
 
     /// Whether `--command-timeout` was set explicitly.
-    #[must_use]
     pub fn has_command_timeout(&self) -> bool {
         self.flags.command_timeout.is_some() || variable("command-timeout").is_some()
     }
@@ -247,7 +246,6 @@ pub struct Secure {
 
 impl Secure {
     /// Whether endpoints without a scheme use TLS.
-    #[must_use]
     pub fn is_asked_for(&self) -> bool {
         let has_file = self.cacert.is_some() || self.cert.is_some() || self.key.is_some();
         has_file || self.skips || self.transport || self.server_name.is_some()
@@ -325,7 +323,6 @@ fn path(given: &Option<OsString>, flag: &str) -> Result<Option<PathBuf>, Failure
 }
 
 /// Makes all boolean flags accept `--flag=true` and `--flag=false`, as in etcdctl.
-#[must_use]
 pub fn with_values(command: clap::Command) -> clap::Command {
     let names: Vec<String> =
         command.get_subcommands().map(|command| command.get_name().to_owned()).collect();

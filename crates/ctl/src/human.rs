@@ -27,7 +27,6 @@ pub enum Colour {
 }
 
 /// Colours `text` if stdout is a terminal and `NO_COLOR` is unset.
-#[must_use]
 pub fn paint(colour: Colour, text: &str) -> String {
     static IS_ON: OnceLock<bool> = OnceLock::new();
     let is_on = || {
@@ -41,14 +40,12 @@ pub fn paint(colour: Colour, text: &str) -> String {
 }
 
 /// Formats a key and its value on separate lines.
-#[must_use]
 pub fn pair(kv: &KeyValue, is_value_only: bool) -> String {
     let value = readable(&kv.value);
     if is_value_only { format!("{value}\n") } else { format!("{}\n{value}\n", key(&kv.key)) }
 }
 
 /// Formats a key on one line.
-#[must_use]
 pub fn key(key: &[u8]) -> String {
     match text(key) {
         Some(text) if !text.contains('\n') => paint(Colour::Cyan, text),
@@ -57,7 +54,6 @@ pub fn key(key: &[u8]) -> String {
 }
 
 /// Formats a value as text, indented JSON or hexadecimal.
-#[must_use]
 pub fn readable(value: &[u8]) -> String {
     let Some(text) = text(value) else {
         let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -78,7 +74,6 @@ fn text(bytes: &[u8]) -> Option<&str> {
 }
 
 /// Escapes terminal control characters, in Go's syntax.
-#[must_use]
 pub fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for c in text.chars() {
@@ -92,7 +87,6 @@ pub fn plain(text: &str) -> String {
 }
 
 /// Formats an event as a headline and a diff.
-#[must_use]
 pub fn change(event: &Event) -> String {
     let (new, old) = (event.kv.clone().unwrap_or_default(), event.prev_kv.as_ref());
     let revision = new.mod_revision;
@@ -107,7 +101,6 @@ pub fn change(event: &Event) -> String {
 }
 
 /// Formats a line diff with `-` and `+` markers and context.
-#[must_use]
 pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
     let (old, new) = (old.map(readable), new.map(readable));
     let lines = |text: &Option<String>| -> Vec<String> {

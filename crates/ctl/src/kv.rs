@@ -376,7 +376,6 @@ fn span(
 }
 
 /// The range of all keys with the prefix `key`.
-#[must_use]
 pub fn prefix(key: Bytes) -> (Bytes, Bytes) {
     if key.is_empty() {
         return (OPEN.into(), OPEN.into());
@@ -397,7 +396,6 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     }
 }
 
-#[must_use]
 pub fn bytes(word: &OsString) -> Bytes {
     word.clone().into_vec().into()
 }

@@ -121,7 +121,6 @@ impl Slow {
 }
 
 /// Formats requests from `/debug/slow` as a table.
-#[must_use]
 pub fn slow_table(requests: &[Value]) -> String {
     let rows: Vec<_> = requests.iter().map(slow_row).collect();
     table(&["TIME (UTC)", "TOOK", "METHOD", "KEYS", "SIZE", "CLIENT", "USER", "WHERE"], &rows)
@@ -201,7 +200,6 @@ fn number(value: &Value) -> f64 {
 }
 
 /// Formats a duration with three significant digits, such as `1.25 s`.
-#[must_use]
 pub fn time(ms: f64) -> String {
     let (value, unit) = match ms {
         ..1.0 => (ms * 1000.0, "µs"),

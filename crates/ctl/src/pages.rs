@@ -25,7 +25,6 @@ pub struct Pages<'a> {
 
 impl<'a> Pages<'a> {
     /// Reads the range at `revision`, where 0 means the latest.
-    #[must_use]
     pub fn new(
         client: &'a Client,
         (key, range_end): (Bytes, Bytes),

@@ -51,7 +51,6 @@ pub struct Printer {
 
 impl Printer {
     /// With `hex`, bytes and IDs are printed in hexadecimal.
-    #[must_use]
     pub fn new(format: Format, hex: bool) -> Printer {
         let guards = io::stdout().is_terminal();
         let out = BufWriter::with_capacity(1 << 16, io::stdout());
@@ -61,13 +60,11 @@ impl Printer {
 
     /// The output format, with `Terminal` reported as `Simple` because most commands treat them
     /// alike.
-    #[must_use]
     pub fn format(&self) -> Format {
         if self.format == Format::Terminal { Format::Simple } else { self.format }
     }
 
     /// Whether the output is for a human rather than a script.
-    #[must_use]
     pub fn is_terminal(&self) -> bool {
         self.format == Format::Terminal
     }
@@ -142,7 +139,6 @@ impl Printer {
     }
 
     /// The error for a format that the command does not support.
-    #[must_use]
     pub fn unsupported(&self) -> Failure {
         let format = match self.format {
             Format::Simple | Format::Terminal => "simple",
@@ -220,7 +216,6 @@ impl Printer {
         }
     }
 
-    #[must_use]
     pub fn is_hex(&self) -> bool {
         self.hex
     }

@@ -62,7 +62,6 @@ fn of_etcd(file: &BackupFile) -> Result<Status, etcd::Error> {
 
 impl Status {
     /// Formats the status, or returns `None` for an unsupported format.
-    #[must_use]
     pub fn show(&self, format: Format) -> Option<String> {
         const NAMES: [&str; 5] = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
         let Status { hash, revision, keys, bytes, version } = self;

@@ -100,7 +100,6 @@ async fn samples(client: &Client, endpoints: &[String]) -> Samples {
 }
 
 /// Formats the activity between two samples as tables.
-#[must_use]
 pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Samples) -> String {
     let newest = now.iter().flatten().filter_map(revision).fold(0.0, f64::max);
     let mut methods = BTreeMap::<&str, Calls>::new();

@@ -366,7 +366,6 @@ async fn open(client: &Client, request: &WatchCreateRequest) -> Result<Stream, E
     Ok(stream)
 }
 
-#[must_use]
 pub fn is_delete(event: &Event) -> bool {
     event.r#type() == EventType::Delete
 }

@@ -47,7 +47,6 @@ pub struct Options {
 
 impl Options {
     /// Parses the arguments after `cored dump`. Returns `None` if they are invalid.
-    #[must_use]
     pub fn read(arguments: &[OsString]) -> Option<Options> {
         let (data_dir, mut rest) = arguments.split_first()?;
         if data_dir.as_encoded_bytes().starts_with(b"-") {

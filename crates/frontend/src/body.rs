@@ -63,7 +63,6 @@ impl Drop for Unsent {
 
 impl Chunk {
     /// Prefixes a message with its frame header.
-    #[must_use]
     pub fn framed(message: Bytes) -> Chunk {
         Chunk::begun(message.len() as u32, message)
     }

@@ -55,7 +55,6 @@ struct Share {
 
 impl Budget {
     /// Creates a budget. A share may be evicted if it grows by less than 64 KiB in `pause_max`.
-    #[must_use]
     pub fn new(bytes_max: usize, pause_max: Duration) -> Budget {
         let (used, used_by) = (Cell::new(0), RefCell::default());
         let (shares, next) = (RefCell::default(), Cell::new(0));
@@ -68,7 +67,6 @@ impl Budget {
         Budget { shared: Rc::clone(&self.shared), connection }
     }
 
-    #[must_use]
     pub fn used(&self) -> usize {
         self.shared.used.get()
     }

@@ -116,7 +116,6 @@ impl Acceptor {
     }
 
     /// Number of open connections across all cores.
-    #[must_use]
     pub fn open(&self) -> usize {
         self.shared.open.count()
     }
@@ -242,7 +241,6 @@ impl Incoming {
 
     /// Returns a callback that closes idle connections, for when the WAL has no descriptor for its
     /// next segment.
-    #[must_use]
     pub fn yield_descriptors(&self) -> Box<dyn Fn()> {
         let open = Arc::clone(&self.open);
         Box::new(move || open.yield_descriptors())

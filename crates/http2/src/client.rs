@@ -52,7 +52,6 @@ pub struct Client(Rc<Handle>);
 pub struct WeakClient(Weak<Handle>);
 
 impl WeakClient {
-    #[must_use]
     pub fn upgrade(&self) -> Option<Client> {
         self.0.upgrade().map(Client)
     }
@@ -146,13 +145,11 @@ impl Client {
         self.with(Connection::ping);
     }
 
-    #[must_use]
     pub fn open_calls(&self) -> usize {
         self.shared().connection.borrow().open_streams()
     }
 
     /// When data was last received.
-    #[must_use]
     pub fn heard(&self) -> Instant {
         self.shared().heard.get()
     }
@@ -163,7 +160,6 @@ impl Client {
     }
 
     /// Returns a weak handle, for tasks that should not outlive the connection.
-    #[must_use]
     pub fn downgrade(&self) -> WeakClient {
         WeakClient(Rc::downgrade(&self.0))
     }
@@ -306,7 +302,6 @@ impl Call {
     }
 
     /// Whether this call runs on `client`'s connection.
-    #[must_use]
     pub fn is_of(&self, client: &Client) -> bool {
         Rc::ptr_eq(&self.client.0, &client.0)
     }
@@ -382,7 +377,6 @@ impl Drop for Call {
 }
 
 /// Builds the request headers for the method `path`. Reuse them for every call to that method.
-#[must_use]
 pub fn head(authority: &str, path: &str, user_agent: &str) -> Head {
     Head::repeated()
         .with(":method", "POST")
@@ -452,7 +446,6 @@ pub struct Messages {
 }
 
 impl Messages {
-    #[must_use]
     pub fn new(bytes_max: usize) -> Messages {
         Messages { pending: Bytes::new(), more: BytesMut::new(), bytes_max }
     }

@@ -32,19 +32,16 @@ impl Head {
     /// Creates a header list that will be sent often enough to be worth indexing in the peer's
     /// HPACK table. It must not contain secrets: an attacker could infer the table's contents from
     /// the length of encrypted headers.
-    #[must_use]
     pub fn repeated() -> Head {
         Head { is_repeated: true, ..Head::default() }
     }
 
     /// Returns a copy that is not indexed, for adding one-off fields.
-    #[must_use]
     pub fn extended(&self) -> Head {
         Head { is_repeated: false, ..self.clone() }
     }
 
     /// Adds a field. The name must be lowercase.
-    #[must_use]
     pub fn with(mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Head {
         self.add(name.as_ref(), value.as_ref());
         self
@@ -70,7 +67,6 @@ impl Head {
     }
 
     /// Returns the first value for `name`.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<&[u8]> {
         self.iter().find(|(own, _)| *own == name.as_bytes()).map(|(_, value)| value)
     }

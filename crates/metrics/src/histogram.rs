@@ -56,7 +56,6 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    #[must_use]
     pub fn new(bounds: &'static Buckets) -> Histogram {
         let counts = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Histogram { bounds, counts, sum_ns: AtomicU64::new(0) }
@@ -71,7 +70,6 @@ impl Histogram {
         self.sum_ns.store(self.sum_ns.load(Relaxed).wrapping_add(ns), Relaxed);
     }
 
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().map(|count| count.load(Relaxed)).sum()
     }

@@ -63,7 +63,6 @@ impl Counts {
         self.writes *= factor;
     }
 
-    #[must_use]
     pub fn sum(self) -> f64 {
         self.reads + self.writes
     }
@@ -221,7 +220,6 @@ pub struct Report {
 }
 
 /// Merges all cores' summaries, listing only keys and ranges that start with `prefix`.
-#[must_use]
 pub fn report<'a>(
     cores: impl Iterator<Item = &'a Mutex<Hot>>,
     prefix: &[u8],

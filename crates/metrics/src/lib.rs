@@ -64,7 +64,6 @@ impl Number {
         }
     }
 
-    #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
@@ -251,7 +250,6 @@ impl Core {
 
 /// Age of the oldest unfinished WAL write in milliseconds, or 0 if none. `now_ms` is relative to
 /// startup.
-#[must_use]
 pub fn unfinished_write_ms(cores: &[Arc<Core>], now_ms: u64) -> u64 {
     let since = cores.iter().map(|core| core.wal_unfinished_since_ms.get());
     let oldest_ms = since.filter(|since_ms| *since_ms > 0).min();

@@ -32,7 +32,6 @@ pub struct Facts {
     pub process: Process,
 }
 
-#[must_use]
 pub fn page(cores: &[Arc<Core>], facts: &Facts) -> String {
     let mut page = Page { text: Text::default(), cores };
     page.own(facts);

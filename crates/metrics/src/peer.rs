@@ -29,7 +29,6 @@ pub struct Peer {
 }
 
 impl Peer {
-    #[must_use]
     pub fn new(member: u64) -> Peer {
         let is_known = Number::default();
         is_known.set(1);

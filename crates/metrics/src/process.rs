@@ -31,7 +31,6 @@ pub struct Process {
 }
 
 impl Process {
-    #[must_use]
     pub fn read() -> Process {
         let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
         let process = last.get_or_insert_default();

@@ -60,7 +60,6 @@ impl Progress {
     }
 
     /// Whether the samples go back as far as `at`.
-    #[must_use]
     pub fn reaches(&self, at: Instant) -> bool {
         self.marks.front().is_some_and(|sample| sample.at <= at)
     }
@@ -72,7 +71,6 @@ impl Progress {
     }
 
     /// When everything the core had logged at `from` became durable.
-    #[must_use]
     pub fn durable(&self, from: Instant) -> Option<Instant> {
         let logged = self.first(from, |_| true)?.logged;
         self.first(from, |sample| sample.durable >= logged).map(|sample| sample.at)

@@ -87,7 +87,6 @@ impl Slow {
 
 /// Returns the last hour's slowest requests across all cores, most recent first. `interval` is the
 /// current one.
-#[must_use]
 pub fn report<'a>(cores: impl Iterator<Item = &'a Mutex<Slow>>, interval: u64) -> Vec<SlowRequest> {
     let mut all = Vec::new();
     for core in cores {

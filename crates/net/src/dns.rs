@@ -53,7 +53,6 @@ enum Why {
 }
 
 /// The name of a service of etcd: `etcd-client` with its ending for TLS and `--discovery-srv-name`.
-#[must_use]
 pub fn service(kind: &str, is_secure: bool, name: &str) -> String {
     let secure = if is_secure { "-ssl" } else { "" };
     let name = if name.is_empty() { String::new() } else { format!("-{name}") };

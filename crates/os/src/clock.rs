@@ -17,7 +17,6 @@ impl Clock {
 }
 
 /// RFC 3339 with microseconds, in UTC.
-#[must_use]
 pub fn timestamp(since_1970_us: u64) -> String {
     let (seconds, us) = (since_1970_us / 1_000_000, since_1970_us % 1_000_000);
     let (year, month, day) = date(seconds / 86_400);

@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The CPUs that this process may run on, in ascending order.
-#[must_use]
 pub fn cpus() -> Vec<usize> {
     // SAFETY: all zeros is an empty set, and the call writes at most its size.
     let (set, status) = unsafe {
@@ -20,7 +19,6 @@ pub fn cpus() -> Vec<usize> {
 }
 
 /// The memory available to this process: physical memory or the cgroup limit, whichever is less.
-#[must_use]
 pub fn memory_bytes() -> u64 {
     // SAFETY: `sysconf` takes no pointers.
     let (pages, size) =

@@ -69,7 +69,6 @@ pub struct Checkpoints {
 }
 
 impl Checkpoints {
-    #[must_use]
     pub fn new(members: &Members, lanes: u16, tls: Arc<Tls>) -> Checkpoints {
         // These connections do not need the session.
         let own = Hello { core: CHECKPOINT, ..Hello::of(members, lanes, 0) };

@@ -62,7 +62,6 @@ pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 
 /// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each.
-#[must_use]
 pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
     listen::files_max(listeners) + 2 * usize::from(cores) * others
 }

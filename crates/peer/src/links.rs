@@ -51,7 +51,6 @@ pub struct Links {
 
 impl Links {
     /// Must be called on the core's own thread. Connections are established in the background.
-    #[must_use]
     pub fn new(setup: LinksSetup) -> Links {
         let mut links = Links::default();
         let to = setup.peers.iter().map(|peer| Outgoing::new(peer, links.version)).collect();
@@ -61,19 +60,16 @@ impl Links {
 
     /// The peer, if any, that rejected this member for having used a different data directory. Only
     /// set on core 0.
-    #[must_use]
     pub fn refused_by(&self) -> Option<u64> {
         self.refused_by
     }
 
     /// Whether this member has had no peers since startup.
-    #[must_use]
     pub fn is_alone(&self) -> bool {
         self.to.is_empty()
     }
 
     /// This core's connection metrics, per peer.
-    #[must_use]
     pub fn counts(&self) -> Vec<Arc<cored_metrics::Peer>> {
         self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
     }
@@ -90,7 +86,6 @@ impl Links {
     }
 
     /// A peer's URLs. Only core 0 knows those of peers added after startup.
-    #[must_use]
     pub fn urls(&self, member: u64) -> Vec<String> {
         let peers = self.setup.iter().flat_map(|setup| &setup.peers);
         peers.filter(|peer| peer.id == member).flat_map(Peer::urls).collect()
@@ -177,7 +172,6 @@ impl Links {
     }
 
     /// Whether there is pending input that will not wake the core.
-    #[must_use]
     pub fn wants_turn(&self) -> bool {
         !self.unsent.is_empty()
     }

@@ -12,7 +12,6 @@ use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 pub struct Random(SplitMix64);
 
 impl Random {
-    #[must_use]
     pub fn new(seed: u64) -> Random {
         Random(SplitMix64::seed_from_u64(seed))
     }

@@ -34,7 +34,6 @@ pub struct Plan {
 impl Plan {
     /// Chooses the faults for a seed: half of the seeds have disk faults, two thirds have crashes,
     /// and a fifth of the clusters change release.
-    #[must_use]
     pub fn of(self, seed: u64) -> Plan {
         let releases = self.changes && !self.nonsense && !self.follows && seed % 5 == 1;
         let (disk_faults, crashes) = (seed.is_multiple_of(2), !seed.is_multiple_of(3));
@@ -42,19 +41,16 @@ impl Plan {
     }
 
     /// A cluster that starts with `members` members, and later adds and removes some.
-    #[must_use]
     pub fn cluster(members: usize) -> Plan {
         Plan { members, changes: true, steps: 20_000, clients: 16, ..Plan::default() }
     }
 
     /// Three members, the first of which sends corrupted messages.
-    #[must_use]
     pub fn nonsense() -> Plan {
         Plan { nonsense: true, steps: u64::MAX, until_ms: 30_000, ..Plan::cluster(3) }
     }
 
     /// Clients write at full speed.
-    #[must_use]
     pub fn load(members: usize) -> Plan {
         Plan { members, load: true, ..Plan::default() }
     }

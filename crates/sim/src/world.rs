@@ -105,7 +105,6 @@ pub struct World {
 
 impl World {
     /// Creates a cluster from a seed. Each member gets a random number of cores.
-    #[must_use]
     pub fn new(seed: u64, plan: Plan) -> World {
         let mut random = Random::new(seed);
         let lanes = 1 + random.below(4) as u16;

@@ -83,31 +83,26 @@ impl Release {
     }
 
     /// A number that increases with each release.
-    #[must_use]
     pub fn number(self) -> u16 {
         self.0
     }
 
     /// The inverse of [`Release::number`]. The result may be newer than this binary.
-    #[must_use]
     pub fn from_number(number: u16) -> Release {
         Release(number)
     }
 
     /// The previous release, to which a cluster can downgrade.
-    #[must_use]
     pub fn previous(self) -> Option<Release> {
         Release::ALL.iter().rev().find(|release| **release < self).copied()
     }
 
     /// Whether this release can read format `number`.
-    #[must_use]
     pub fn knows(self, formats: Formats, number: u8) -> bool {
         number <= self.newest(formats)
     }
 
     /// The latest format that this release knows, or 0 if there is none.
-    #[must_use]
     pub const fn newest(self, formats: Formats) -> u8 {
         let (mut at, mut newest) = (0, 0);
         while at < formats.len() && formats[at].0.0 <= self.0 {

@@ -14,14 +14,12 @@ pub const REQUEST_BYTES_MAX: usize = 512 << 20;
 
 /// The largest message that the server accepts, and the size of watch fragments. As in etcd, it is
 /// `--max-request-bytes` plus 512 KiB.
-#[must_use]
 pub fn message_bytes(max_request_bytes: usize) -> usize {
     max_request_bytes + (512 << 10)
 }
 
 /// A core's memory budget for partially received requests, and separately for requests that are
 /// waiting for memory: 256 MiB or 16 maximum-size messages, whichever is more.
-#[must_use]
 pub fn pending_bytes(max_request_bytes: usize) -> usize {
     (16 * message_bytes(max_request_bytes)).max(256 << 20)
 }

@@ -145,7 +145,6 @@ impl DirectDisk {
         Ok(disk)
     }
 
-    #[must_use]
     pub fn medium(&self) -> Medium {
         self.medium
     }

@@ -104,7 +104,6 @@ enum Request {
 
 impl MemoryDisk {
     /// An empty, fault-free disk whose operations complete immediately.
-    #[must_use]
     pub fn new(seed: u64) -> MemoryDisk {
         MemoryDisk::from_state(State {
             random: Random(seed),
@@ -148,13 +147,11 @@ impl MemoryDisk {
     }
 
     /// Number of operations started so far. Calls that only wait for completions do not count.
-    #[must_use]
     pub fn operations(&self) -> u64 {
         self.lock().operations
     }
 
     /// The operations that may complete next: all writes, and the oldest background job.
-    #[must_use]
     pub fn under_way(&self) -> Vec<UnderWay> {
         let state = self.lock();
         let choices = state.choices();
@@ -178,27 +175,23 @@ impl MemoryDisk {
     }
 
     /// Whether [`Disk::reap`] would return a completion.
-    #[must_use]
     pub fn has_completions(&self) -> bool {
         !self.lock().done.is_empty()
     }
 
     /// A copy of the disk as it would be after a crash at this moment. It keeps pace, odds and
     /// capacity. Planned faults are dropped, and operations count from 0.
-    #[must_use]
     pub fn crash(&self, how: Crash) -> MemoryDisk {
         let mut state = self.lock();
         MemoryDisk::from_state(state.crash(how))
     }
 
     /// The segment numbers, in ascending order.
-    #[must_use]
     pub fn segments(&self) -> Vec<u64> {
         self.lock().files.keys().copied().collect()
     }
 
     /// The content of a segment as a reader sees it; empty if it does not exist.
-    #[must_use]
     pub fn content(&self, segment: u64) -> Vec<u8> {
         let state = self.lock();
         let Some(file) = state.files.get(&segment) else {

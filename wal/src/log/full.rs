@@ -21,21 +21,18 @@ pub(super) struct Refused {
 impl<D: Disk> Log<D> {
     /// Whether the next segment could not be created. Records are still written while the current
     /// segment has space.
-    #[must_use]
     pub fn is_refused(&self) -> bool {
         self.refused.is_some()
     }
 
     /// Whether the next segment could not be created for lack of file descriptors rather than
     /// space. False while a retry is in flight.
-    #[must_use]
     pub fn lacks_descriptor(&self) -> bool {
         let lacks = |refused: &Refused| !refused.error.is_full();
         self.preparing.is_none() && self.refused.as_ref().is_some_and(lacks)
     }
 
     /// Whether writes are stalled until the next segment can be created.
-    #[must_use]
     pub fn is_stuck(&self) -> bool {
         self.is_refused() && self.preparing.is_none() && self.pending() && self.in_flight.is_empty()
     }

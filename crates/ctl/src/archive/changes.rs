@@ -73,7 +73,6 @@ pub struct Record<'a> {
 
 impl Record<'_> {
     /// The two integers in a lease or end record.
-    #[must_use]
     pub fn numbers(&self) -> (i64, i64) {
         (number(self.content, 0), number(self.content, 8))
     }
@@ -168,7 +167,6 @@ impl ChangeFile {
 
     /// Iterates over the records, stopping at the first invalid one. [`check`](Self::check) detects
     /// that case.
-    #[must_use]
     pub fn records(&self) -> Records<'_> {
         Records { bytes: &self.map, at: HEADER_BYTES }
     }
@@ -184,13 +182,11 @@ impl ChangeFile {
         Err(Failure::Damaged { path: self.path.clone(), why })
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The changes in the file's last revision.
-    #[must_use]
     pub fn last_changes(&self) -> Option<Changes> {
         let record = self.records().filter(|record| record.kind == Kind::Changes).last()?;
         let (mut content, mut events) = (record.content, Vec::new());

@@ -61,7 +61,6 @@ impl Files {
         Ok(files)
     }
 
-    #[must_use]
     pub fn snapshot(&self, revision: i64) -> PathBuf {
         self.path.join(format!("{revision:019}{SNAPSHOT}"))
     }
@@ -121,7 +120,6 @@ impl Directory {
     }
 
     /// The path for a snapshot whose revision is not known yet.
-    #[must_use]
     pub fn new_snapshot(&self) -> PathBuf {
         self.path.join("new.snapshot")
     }

@@ -79,7 +79,6 @@ impl Moment {
     }
 
     /// Total size of the change files after the snapshot.
-    #[must_use]
     pub fn changes_bytes(&self) -> u64 {
         self.changes.iter().map(|file| file.valid_bytes).sum()
     }
@@ -245,13 +244,11 @@ impl<'a> Later<'a> {
         Some(())
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
     /// Peeks at the next key.
-    #[must_use]
     pub fn key(&self) -> Option<&'a [u8]> {
         self.rows.get(self.next).map(Row::key)
     }

@@ -80,12 +80,10 @@ impl Leases {
         timeout(RENEWAL_TIMEOUT, renew).await.map_or(Ok(false), |done| done.map(|()| true))
     }
 
-    #[must_use]
     pub fn has(&self, id: i64) -> bool {
         self.due.borrow().contains_key(&id)
     }
 
-    #[must_use]
     pub fn ids(&self) -> Vec<i64> {
         self.due.borrow().keys().copied().collect()
     }

@@ -13,20 +13,17 @@ use serde_json::{Map, Value};
 use crate::client::Answer;
 
 /// Converts a response to JSON.
-#[must_use]
 pub fn value<A: Answer>(answer: &A) -> Value {
     message(&answer.encode_to_vec(), A::shape())
 }
 
 /// Converts an event to JSON.
-#[must_use]
 pub fn event(event: &Event) -> Value {
     let shape = shape::find("mvccpb.Event").expect("each message of the API has a shape");
     message(&event.encode_to_vec(), shape)
 }
 
 /// Serializes JSON on one line, escaping HTML characters as Go does.
-#[must_use]
 pub fn text(value: &Value) -> String {
     let text = value.to_string();
     if !text.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {

@@ -1,7 +1,6 @@
 //! Bordered tables and human-readable sizes, as etcd's tools print them.
 
 /// Formats a table with centered headings and right-aligned cells.
-#[must_use]
 pub fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     let count = |text: &str| text.chars().count();
     let width = |(at, name): (usize, &&str)| {
@@ -26,7 +25,6 @@ pub fn table(names: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Formats a size with a decimal unit, and one decimal place below ten.
-#[must_use]
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {

@@ -32,7 +32,6 @@ pub struct Sample {
 }
 
 impl Sample {
-    #[must_use]
     pub fn parse(page: &str, at: Instant) -> Sample {
         let (methods, plain) = Default::default();
         let mut sample = Sample { at, methods, disk: Vec::new(), id: String::new(), plain };
@@ -78,20 +77,17 @@ impl Sample {
     }
 
     /// Returns an unlabelled metric, or `None` if the server lacks it.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<f64> {
         self.plain.get(name).copied()
     }
 
     /// A counter's per-second rate since `before`.
-    #[must_use]
     pub fn rate(&self, before: &Sample, name: &str) -> Option<f64> {
         Some(self.each_second(before, self.get(name)? - before.get(name)?))
     }
 
     /// Converts `growth` since `before` to a per-second rate. Negative growth, from a restart,
     /// yields 0.
-    #[must_use]
     pub fn each_second(&self, before: &Sample, growth: f64) -> f64 {
         growth.max(0.0) / (self.at - before.at).as_secs_f64().max(0.001)
     }
@@ -103,7 +99,6 @@ fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Subtracts `before` from `now`.
-#[must_use]
 pub fn since(now: &Buckets, before: &Buckets) -> Buckets {
     let earlier = |at: usize| before.get(at).map_or(0.0, |(_, count)| *count);
     now.iter().enumerate().map(|(at, (le, count))| (*le, (count - earlier(at)).max(0.0))).collect()
@@ -118,7 +113,6 @@ pub fn add(sum: &mut Buckets, more: &Buckets) {
 }
 
 /// Estimates quantile `part` in milliseconds. `None` if the histogram is empty.
-#[must_use]
 pub fn quantile(buckets: &Buckets, part: f64) -> Option<f64> {
     let rank = part * buckets.last().filter(|(_, count)| *count > 0.0)?.1;
     let at = buckets.iter().position(|(_, count)| *count >= rank)?;

@@ -96,7 +96,6 @@ pub struct Database<'a> {
 
 impl<'a> Database<'a> {
     /// Returns whether `bytes` looks like a bbolt file. It may still be corrupt.
-    #[must_use]
     pub fn is_one(bytes: &[u8]) -> bool {
         let magic = |at: u64| {
             let at = usize::try_from(at).ok()? + PAGE_HEADER_BYTES;
@@ -152,19 +151,16 @@ impl<'a> Database<'a> {
     }
 
     /// The whole file.
-    #[must_use]
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
     /// The total size of all pages. The file may be larger.
-    #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.pages * self.page_bytes
     }
 
     /// The top-level bucket, which contains all others.
-    #[must_use]
     pub fn root(&self) -> Bucket<'a> {
         Bucket { database: *self, root: Root::Page(self.root) }
     }
@@ -214,7 +210,6 @@ enum Root<'a> {
 
 impl<'a> Bucket<'a> {
     /// Iterates over all entries in key order.
-    #[must_use]
     pub fn entries(&self) -> Entries<'a> {
         Entries {
             database: self.database,

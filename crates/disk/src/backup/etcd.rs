@@ -118,7 +118,6 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Iterates over all versions in revision order, including tombstones.
-    #[must_use]
     pub fn versions(&self) -> Versions<'a> {
         Versions { entries: self.keys.entries(), previous: (Revision::ZERO, 0) }
     }
@@ -184,7 +183,6 @@ impl<'a> Snapshot<'a> {
         })
     }
 
-    #[must_use]
     pub fn database(&self) -> &Database<'a> {
         &self.database
     }
@@ -243,7 +241,6 @@ impl<'a> Iterator for Versions<'a> {
 }
 
 /// Parses the JSON in which etcd stores a member. Client URLs are left out.
-#[must_use]
 pub fn parse_member(json: &[u8]) -> Option<Member> {
     let json: serde_json::Value = serde_json::from_slice(json).ok()?;
     let urls = json["peerURLs"].as_array().into_iter().flatten();

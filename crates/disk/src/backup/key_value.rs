@@ -7,14 +7,12 @@ use cored_store::types::{LeaseId, Revision};
 const KEY: u64 = 0x0a;
 
 /// The key of a valid message.
-#[must_use]
 pub fn key(mut message: &[u8]) -> &[u8] {
     let tag = take_varint(&mut message);
     tag.filter(|tag| *tag == KEY).and_then(|_| take_bytes(&mut message)).unwrap_or_default()
 }
 
 /// Decodes a message, or returns `None` if it is malformed. `sub` is not encoded and is left at 0.
-#[must_use]
 pub fn decode(mut message: &[u8]) -> Option<VersionRef<'_>> {
     let (create, modified, lease) = (Revision::ZERO, Revision::ZERO, LeaseId::NONE);
     let mut found =

@@ -50,7 +50,6 @@ impl Backup {
     }
 
     /// Encodes the control state as redo records, for a new member's checkpoint.
-    #[must_use]
     pub fn records(&self) -> Vec<u8> {
         let stamp = self.revision;
         let mut out = Vec::new();
@@ -67,7 +66,6 @@ impl Backup {
     /// revisions that clients saw after the backup are not reused. Does nothing if `by` is 0.
     ///
     /// Returns `None` if the revision would overflow.
-    #[must_use]
     pub fn bumped(mut self, by: u64) -> Option<Backup> {
         if by > 0 {
             self.revision = Revision(self.revision.0.checked_add(i64::try_from(by).ok()?)?);

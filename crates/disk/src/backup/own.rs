@@ -58,13 +58,11 @@ impl Snapshot {
     }
 
     /// The keys.
-    #[must_use]
     pub fn base(&self) -> &Base {
         &self.base
     }
 
     /// The size of the backup, excluding its checksum.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -28,7 +28,6 @@ pub struct Needs {
 
 impl Needs {
     /// Adds that the member lacks entries of `lane` up to `index`.
-    #[must_use]
     pub fn with(mut self, lane: LaneId, index: u64) -> Needs {
         let lane = usize::from(lane.0);
         self.cuts.resize(self.cuts.len().max(lane + 1), 0);
@@ -40,7 +39,6 @@ impl Needs {
 
 impl Manifest {
     /// What a member with this checkpoint needs of that of another one.
-    #[must_use]
     pub fn needs(&self) -> Needs {
         let cuts = self.cuts.iter().take(1).map(|cut| cut.index).collect();
         Needs { at: self.at, cuts, lacks_entries: false }
@@ -48,7 +46,6 @@ impl Manifest {
 
     /// Whether to send this checkpoint to a member with these needs, rather than to make a newer one first. No newer one
     /// can have a revision above `watermark`.
-    #[must_use]
     pub fn has(&self, needs: &Needs, watermark: Revision) -> bool {
         let mut cuts = self.cuts.iter().map(|cut| cut.index).zip(needs.cuts.iter().copied());
         let has_control = cuts.next().is_none_or(|(has, needed)| has >= needed);
@@ -67,7 +64,6 @@ impl Manifest {
     ///
     /// The one with the higher revision has all writes of the other one, so it contains the writes up to the cuts of both.
     /// Lane 0 also has records without a revision: the control state comes from the one with the later cut there.
-    #[must_use]
     pub fn join(own: Option<&Manifest>, theirs: Manifest) -> (Manifest, bool) {
         let Some(own) = own else { return (theirs, true) };
         let is_theirs = (theirs.at, theirs.cuts[0].index) >= (own.at, own.cuts[0].index);

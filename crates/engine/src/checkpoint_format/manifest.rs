@@ -91,7 +91,6 @@ impl Manifest {
     }
 
     /// The oldest release that can read this checkpoint: the cluster version when it was taken.
-    #[must_use]
     pub fn release(&self) -> Release {
         let versions = self.records().filter_map(|(record, _)| match record {
             Seen::Other(Record::Control { control: Control::Version(version), .. }) => {
@@ -106,7 +105,6 @@ impl Manifest {
         }
     }
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + 256 + self.blocks.len() * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);

@@ -43,7 +43,6 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Lays out a checkpoint as a stream, keeping the block order of `manifest`.
-    #[must_use]
     pub fn of(manifest: &Manifest) -> Snapshot {
         let mut manifest = manifest.clone();
         // Offsets have a fixed size, so the length of the manifest does not depend on them.
@@ -57,7 +56,6 @@ impl Snapshot {
     }
 
     /// Encodes everything before the first block.
-    #[must_use]
     pub fn head(&self) -> Vec<u8> {
         let manifest = self.manifest.encode();
         let mut out = Vec::with_capacity(HEAD_BYTES + manifest.len() + HEAD_BYTES);
@@ -75,7 +73,6 @@ impl Snapshot {
     }
 
     /// Whether `head` starts with the backup magic number.
-    #[must_use]
     pub fn is_one(head: &[u8]) -> bool {
         head.starts_with(MAGIC)
     }

@@ -40,20 +40,17 @@ impl Alarms {
     }
 
     /// Whether any member has this alarm.
-    #[must_use]
     pub fn is_raised(&self, alarm: AlarmType) -> bool {
         self.of(alarm as i32).next().is_some()
     }
 
     /// Whether this cluster is a standby.
-    #[must_use]
     pub fn follows(&self) -> bool {
         self.0.contains(&(FOLLOWS, 0))
     }
 
     /// Whether lease expiry is suspended. A corrupt store must not change on its own, and a
     /// standby's leases expire at the source.
-    #[must_use]
     pub fn keep_leases(&self) -> bool {
         self.is_raised(AlarmType::Corrupt) || self.follows()
     }
@@ -73,7 +70,6 @@ impl Alarms {
     /// Returns the error for `request` if an alarm forbids it. As in etcd, `CORRUPT` forbids all
     /// writes, `NOSPACE` forbids those that grow the store, and reads are always allowed. A standby
     /// accepts key changes only from its source.
-    #[must_use]
     pub fn refuse(&self, request: &Request) -> Option<Error> {
         if self.0.is_empty() {
             return None;
@@ -95,7 +91,6 @@ impl Alarms {
 }
 
 /// How many bytes a request can add to the store, or `None` if it is not a write.
-#[must_use]
 pub fn cost_bytes(request: &Request) -> Option<u64> {
     match request {
         Request::Put(put) => Some(cost::put(put)),

@@ -57,7 +57,6 @@ impl Default for ControlState {
 
 impl ControlState {
     /// Returns `configuration` with the names and client URLs that its members have published.
-    #[must_use]
     pub fn known_members(&self, configuration: &Configuration) -> Configuration {
         let known = |member: &pb::Member| match self.published.get(&member.id) {
             Some(pb::Member { name, client_ur_ls, .. }) => pb::Member {
@@ -126,7 +125,6 @@ impl ControlState {
 
     /// The highest revision passed to [`ControlState::end_lease`], or zero if
     /// [`ControlState::forget_ended`] has discarded them all.
-    #[must_use]
     pub fn newest_lease_end(&self) -> Revision {
         self.ended.last_key_value().map_or(Revision::ZERO, |(at, _)| *at)
     }
@@ -140,7 +138,6 @@ impl ControlState {
 
     /// Returns the control records that rebuild the state as of revision `at`, which must not be
     /// below the watermark last passed to [`ControlState::forget_ended`].
-    #[must_use]
     pub fn controls(&self, at: Revision) -> Vec<Control> {
         let (version, ranges) = (self.map.version(), self.map.starts().to_vec());
         let later = self.ended.range(at.next()..).map(|(_, lease)| *lease);

@@ -31,7 +31,6 @@ pub struct CoreMessage {
 
 impl CoreMessage {
     /// The approximate memory size of a message that came from another member; 0 for all others.
-    #[must_use]
     pub fn peer_bytes(&self) -> usize {
         /// The size of a message without entries.
         const LEAST: usize = 256;

@@ -127,7 +127,6 @@ pub struct Engine {
 
 impl Engine {
     /// Creates a core's engine, which does not serve clients yet.
-    #[must_use]
     pub fn new(setup: Setup) -> Engine {
         let Start { at, control, epochs, cuts, has_void, members: known, proven } = setup.start;
         let members = known.filter(|known| known.replaces(&setup.members));
@@ -295,68 +294,57 @@ impl Engine {
     }
 
     /// Whether the next turn should start immediately, even without input.
-    #[must_use]
     pub fn wants_turn(&self) -> bool {
         self.core.wants_turn()
     }
 
     /// The number of replies on this core that are waiting for the watermark.
-    #[must_use]
     pub fn waiting(&self) -> usize {
         self.core.waiting.answers()
     }
 
     /// Whether this member is the leader and this core is serving clients.
-    #[must_use]
     pub fn serves(&self) -> bool {
         self.core.leads()
     }
 
     /// The Raft term of this core's first lane, for response headers.
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.core.term()
     }
 
     /// The users and roles in effect on this core.
-    #[must_use]
     pub fn auth(&self) -> &Arc<auth::Store> {
         &self.core.control.auth
     }
 
     /// The cluster version in effect on this core.
-    #[must_use]
     pub fn version(&self) -> ClusterVersion {
         self.core.control.version
     }
 
     /// The active alarms. Empty except on lane 0's core.
-    #[must_use]
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         let all = self.core.control.alarms.of(0);
         if self.core.is_coordinator() { all.collect() } else { Vec::new() }
     }
 
     /// The revision state shared by all cores of this member.
-    #[must_use]
     pub fn order(&self) -> &Order {
         &self.core.order
     }
 
     /// The revision of this core's latest unacknowledged write.
-    #[must_use]
     pub fn newest_write(&self) -> Option<Revision> {
         self.core.waiting.newest_answer()
     }
 
     /// Watch hub statistics. O(watchers).
-    #[must_use]
     pub fn watch_counts(&self) -> Counts {
         self.watches.counts()
     }
 
     /// Whether this core has finished all work after [`Input::Stop`].
-    #[must_use]
     pub fn drained(&self) -> bool {
         self.log.has_ended() && self.is_finished()
     }

@@ -134,7 +134,6 @@ impl Group {
     }
 
     /// Whether the log contains `entry`, which must not have been evicted.
-    #[must_use]
     pub fn has(&self, entry: Cut) -> bool {
         entry.index <= self.last_index()
             && self.node.raft.raft_log.match_term(entry.index, entry.term)

@@ -21,7 +21,6 @@ pub enum StoredKind {
 }
 
 impl StoredKind {
-    #[must_use]
     pub fn from_number(number: u8) -> Option<StoredKind> {
         match number {
             1 => Some(StoredKind::Entry),
@@ -51,7 +50,6 @@ pub struct Stored {
 }
 
 impl Stored {
-    #[must_use]
     pub fn is_hard_state(&self) -> bool {
         self.kind == StoredKind::HardState
     }
@@ -65,19 +63,16 @@ const REPEATED: u64 = 1 << 63;
 pub const HEAD_BYTES: usize = 32;
 
 /// The entry index in an encoded record, or `None` if the record is not an entry.
-#[must_use]
 pub fn entry_index(kind: u8, record: &[u8]) -> Option<u64> {
     let mut fixed = record.get(16..HEAD_BYTES)?;
     (kind == StoredKind::Entry as u8).then(|| fixed.get_u64_le())
 }
 
-#[must_use]
 pub fn record_sequence(record: &[u8]) -> Option<u64> {
     (record.len() >= HEAD_BYTES).then(|| (&record[..]).get_u64_le())
 }
 
 impl Stored {
-    #[must_use]
     pub fn entry_index(&self) -> Option<u64> {
         entry_index(self.kind as u8, &self.head)
     }
@@ -155,7 +150,6 @@ impl Cut {
     /// Whether a log ending here is more up to date than one ending at `other` (R4). As in Raft's
     /// voting rule, terms are compared first: a longer log may end in entries that a later leader
     /// replaced.
-    #[must_use]
     pub fn is_ahead_of(self, other: Cut) -> bool {
         (self.term, self.index) > (other.term, other.index)
     }
@@ -259,7 +253,6 @@ impl Recovered {
 
     /// Drops the entries because they have already been applied. Valid only for a sole voter, whose
     /// entries are all committed and needed by no other member.
-    #[must_use]
     pub fn installed(mut self) -> Recovered {
         if let Some(Entry { index, term, .. }) = self.entries.back() {
             self.cut = Cut { index: *index, term: *term };
@@ -270,7 +263,6 @@ impl Recovered {
 
     /// Returns the records that replace all entries from `index` on with one committed entry
     /// holding `data`. `term` must be above [`Recovered::term`].
-    #[must_use]
     pub fn replace_from(&self, index: u64, term: u64, data: Vec<u8>) -> Vec<Stored> {
         let mut sequence = self.sequence;
         let state = HardState { term, commit: index - 1, ..Default::default() };
@@ -279,20 +271,17 @@ impl Recovered {
         vec![state, self::entry(&mut sequence, &entry, index)]
     }
 
-    #[must_use]
     pub fn commit_index(&self) -> u64 {
         self.commit.max(self.state.commit)
     }
 
     /// The logged commit index, clamped to the entries present. It can exceed the last entry if a
     /// crash lost the log's tail, and be below the cut if the checkpoint came from another member.
-    #[must_use]
     pub fn committed(&self) -> u64 {
         self.commit_index().clamp(self.cut.index, self.last_index())
     }
 
     /// The highest term in any record.
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.state.term.max(self.entries.back().map_or(self.cut.term, |last| last.term))
     }
@@ -311,7 +300,6 @@ impl Recovered {
     }
 
     /// Whether all logged entries are void, so that the lane restarts after the cut.
-    #[must_use]
     pub fn begins_anew(&self) -> bool {
         self.conflict.is_some()
     }
@@ -328,13 +316,11 @@ impl Recovered {
         self.entries.iter().map(|entry| (entry.index, entry.term, &entry.data))
     }
 
-    #[must_use]
     pub fn last_index(&self) -> u64 {
         self.entries.back().map_or(self.cut.index, |last| last.index)
     }
 
     /// The entry before the first of [`Recovered::entries`].
-    #[must_use]
     pub fn cut(&self) -> Cut {
         self.cut
     }

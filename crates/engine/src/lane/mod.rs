@@ -47,12 +47,10 @@ pub struct Voters {
 }
 
 impl Voters {
-    #[must_use]
     pub fn single(member: u64) -> Voters {
         Voters { voters: vec![member], learners: Vec::new() }
     }
 
-    #[must_use]
     pub fn is_without(&self, member: u64) -> bool {
         !self.voters.contains(&member) && !self.learners.contains(&member)
     }
@@ -124,7 +122,6 @@ impl Group {
     /// # Panics
     /// If the recovered log is inconsistent (its checksums matched, so this is a bug rather than
     /// disk corruption), or if the caller skipped [`Recovered::take_reset`].
-    #[must_use]
     pub fn new(lane: LaneId, id: u64, voters: &Voters, recovered: Recovered) -> Group {
         let (sequence, logged_commit) = (recovered.sequence, recovered.committed());
         assert!(!recovered.begins_anew(), "recovery has logged the reset");
@@ -155,7 +152,6 @@ impl Group {
         Group { lane, node, sequence, has_stored: false, logged_commit, stands_late: false }
     }
 
-    #[must_use]
     pub fn lane(&self) -> LaneId {
         self.lane
     }
@@ -181,13 +177,11 @@ impl Group {
         self.stands_late = late;
     }
 
-    #[must_use]
     pub fn stands_late(&self) -> bool {
         self.stands_late
     }
 
     /// Whether another election timeout has just elapsed without hearing from a leader.
-    #[must_use]
     pub fn misses_leader(&self) -> bool {
         let elapsed = self.node.raft.election_elapsed;
         elapsed > 0 && elapsed.is_multiple_of(ELECTION_TICKS)
@@ -202,14 +196,12 @@ impl Group {
     }
 
     /// Whether this member is campaigning and has won the pre-vote.
-    #[must_use]
     pub fn is_candidate(&self) -> bool {
         self.node.raft.state == StateRole::Candidate
     }
 
     /// Whether `message` is a pre-vote request for a later term from a member whose log is behind
     /// ours.
-    #[must_use]
     pub fn is_ahead_of_candidate(&self, message: &Message) -> bool {
         message.msg_type == MessageType::MsgRequestPreVote
             && message.term > self.term()
@@ -217,7 +209,6 @@ impl Group {
     }
 
     /// The term this member is campaigning for, as a candidate or pre-candidate.
-    #[must_use]
     pub fn stands_for(&self) -> Option<u64> {
         match self.node.raft.state {
             StateRole::PreCandidate => Some(self.term() + 1),
@@ -291,7 +282,6 @@ impl Group {
     }
 
     /// The index and term of the last entry.
-    #[must_use]
     pub fn last(&self) -> Cut {
         let log = &self.node.raft.raft_log;
         Cut { index: log.last_index(), term: log.last_term() }
@@ -299,7 +289,6 @@ impl Group {
 
     /// Returns up to about `bytes_max` of entries after `index`, or `None` if they are no longer in
     /// memory.
-    #[must_use]
     pub fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<Committed>> {
         // New entries appear here only after the next `drain` has moved them into the storage.
         let entries = self.node.store().above(index, bytes_max)?;
@@ -307,7 +296,6 @@ impl Group {
     }
 
     /// Like [`Group::above`], but also returns the index and term of entry `index`.
-    #[must_use]
     pub fn entries_behind(&self, index: u64, bytes_max: usize) -> Option<(Cut, Vec<Committed>)> {
         let term = self.node.raft.raft_log.term(index).ok()?;
         Some((Cut { index, term }, self.above(index, bytes_max)?))
@@ -350,37 +338,30 @@ impl Group {
         }
     }
 
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    #[must_use]
     pub fn leader(&self) -> Option<u64> {
         Some(self.node.raft.leader_id).filter(|leader| *leader != INVALID_ID)
     }
 
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    #[must_use]
     pub fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }
 
-    #[must_use]
     pub fn commit_index(&self) -> u64 {
         self.node.raft.raft_log.committed
     }
 
-    #[must_use]
     pub fn durable_index(&self) -> u64 {
         self.node.raft.raft_log.persisted
     }
 
-    #[must_use]
     pub fn is_durable(&self) -> bool {
         let log = &self.node.raft.raft_log;
         log.persisted == log.last_index()
@@ -420,13 +401,11 @@ impl Group {
     }
 
     /// The index before the oldest entry in memory.
-    #[must_use]
     pub fn forgotten(&self) -> u64 {
         self.node.store().first().map_or(self.last_index(), |first| first.index - 1)
     }
 
     /// Total size of the entries in memory.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.node.store().bytes()
     }
@@ -439,20 +418,17 @@ impl Group {
     }
 
     /// The match index of `member`, or 0 if it has not yet responded to this leader.
-    #[must_use]
     pub fn matched(&self, member: u64) -> u64 {
         self.followers().find(|(id, _)| *id == member).map_or(0, |it| it.1)
     }
 
     /// Whether `member` has at least 90% of the entries (etcd's threshold), and the rest are still
     /// in memory. Meaningful only on the leader.
-    #[must_use]
     pub fn has_caught_up(&self, member: u64) -> bool {
         self.matched(member) >= self.forgotten().max(self.last_index() / 10 * 9)
     }
 
     /// Whether `member` has responded recently. Meaningful only on the leader.
-    #[must_use]
     pub fn has_heard_from(&self, member: u64) -> bool {
         self.node.raft.prs().get(member).is_some_and(|progress| progress.recent_active)
     }
@@ -483,7 +459,6 @@ impl Group {
 
     /// Builds the message that acknowledges all entries up to the commit index to the leader, after
     /// this member has copied a checkpoint.
-    #[must_use]
     pub fn acknowledgement(&self) -> Option<Message> {
         Some(Message {
             msg_type: MessageType::MsgAppendResponse,
@@ -556,7 +531,6 @@ impl Group {
 
     /// Returns the index and term of entry `index`, which must be in memory or be the last one
     /// evicted. Panics for older entries.
-    #[must_use]
     pub fn cut_at(&self, index: u64) -> Cut {
         let term = self.node.raft.raft_log.term(index);
         Cut { index, term: term.expect("entries that no checkpoint has are kept") }

@@ -50,7 +50,6 @@ impl Epochs {
         Ok(())
     }
 
-    #[must_use]
     pub fn last(&self) -> Option<&EpochRecord> {
         self.0.last()
     }
@@ -58,7 +57,6 @@ impl Epochs {
     /// Returns the limit above which the revisions and stamps proposed in `lane` during `term` are
     /// void, or `None` if none are. This is the resume revision of the first epoch with a higher
     /// term in that lane, since those only grow. O(log epochs).
-    #[must_use]
     pub fn limit(&self, lane: LaneId, term: u64) -> Option<Revision> {
         let lane_at = usize::from(lane.0);
         let behind = self.0.partition_point(|epoch| {
@@ -101,12 +99,10 @@ impl Runs {
         true
     }
 
-    #[must_use]
     pub fn first(&self) -> Option<Revision> {
         self.0.first().map(|(first, _)| *first)
     }
 
-    #[must_use]
     pub fn last(&self) -> Option<Revision> {
         self.0.last().map(|(_, last)| *last)
     }
@@ -130,7 +126,6 @@ impl Runs {
 
 /// Computes P (R5): the end of the gap-free sequence of revisions that the lanes hold after `base`.
 /// O(runs · lanes).
-#[must_use]
 pub fn cut(base: Revision, lanes: &[Runs]) -> Revision {
     let mut rest: Vec<&[(Revision, Revision)]> = lanes.iter().map(|lane| &lane.0[..]).collect();
     let mut held = base;

@@ -16,14 +16,12 @@ pub struct Leader {
 
 impl Leader {
     /// The leader, if this member knows one.
-    #[must_use]
     pub fn id(&self) -> Option<u64> {
         Some(self.id.load(Relaxed)).filter(|id| *id != 0)
     }
 
     /// The number of leader changes seen. A leader that returns after a leaderless period counts
     /// again.
-    #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes.load(Relaxed)
     }
@@ -44,7 +42,6 @@ impl Leader {
     }
 
     /// Takes the pending [`Leader::hand_to`] request, if any.
-    #[must_use]
     pub fn take_successor(&self) -> Option<Option<u64>> {
         // This runs every turn and requests are rare, so try a load before the more expensive swap.
         if self.successor.load(Relaxed) == 0 {

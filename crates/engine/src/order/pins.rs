@@ -23,7 +23,6 @@ struct PinState {
 
 impl Pins {
     /// Keeps all versions visible at revision `at`. Returns `None` if some may already be removed.
-    #[must_use]
     pub fn pin(&self, at: Revision) -> Option<Pin> {
         let mut state = self.lock();
         if at < state.collected {
@@ -37,7 +36,6 @@ impl Pins {
 
     /// Returns the revision up to which the caller may collect garbage: the lower of `upto` and the
     /// lowest pin. From now on, [`Pins::pin`] rejects revisions below it.
-    #[must_use]
     pub fn limit_collection(&self, upto: Revision) -> Revision {
         let mut state = self.lock();
         let first = state.pinned.iter().filter_map(Weak::upgrade).map(|pin| *pin).min();

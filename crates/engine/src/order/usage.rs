@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 pub struct Usage(AtomicI64);
 
 impl Usage {
-    #[must_use]
     pub fn bytes_in_use(&self) -> i64 {
         self.0.load(Relaxed)
     }

@@ -61,7 +61,6 @@ pub struct Order {
 
 impl Order {
     /// The state of an empty store: revision 1, no epoch.
-    #[must_use]
     pub fn new(lanes: u16, cores: u16) -> Order {
         let line = |n: u16| (0..n).map(|_| CachePadded(AtomicI64::new(i64::MAX))).collect();
         let indexes = || (0..lanes).map(|_| CachePadded(AtomicU64::new(0))).collect();
@@ -86,20 +85,17 @@ impl Order {
     }
 
     /// The revision up to which everything is visible to clients.
-    #[must_use]
     pub fn watermark(&self) -> Revision {
         Revision(self.watermark.0.load(SeqCst))
     }
 
     /// The latest revision that any lane has taken, which is the stamp of a control record proposed
     /// now.
-    #[must_use]
     pub fn counter(&self) -> Revision {
         Revision(self.counter.0.load(SeqCst))
     }
 
     /// The epoch being served, or 0.
-    #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch.0.load(SeqCst)
     }
@@ -108,7 +104,6 @@ impl Order {
     ///
     /// The lane's bound is lowered *before* the counter is incremented, so that the watermark never
     /// passes a revision that was just taken.
-    #[must_use]
     pub fn take(&self, lane: LaneId) -> Revision {
         let bound = &self.oldest_inflight[usize::from(lane.0)].0;
         let next = self.counter.0.load(SeqCst) + 1;
@@ -144,7 +139,6 @@ impl Order {
     }
 
     /// Whether the watermark has reached the revision that `core` waits for.
-    #[must_use]
     pub fn is_awaited(&self, core: CoreId) -> bool {
         self.awaited[usize::from(core.0)].0.load(SeqCst) <= self.watermark.0.load(SeqCst)
     }
@@ -161,7 +155,6 @@ impl Order {
     }
 
     /// Returns each lane's commit index, and each lane's fully replicated index.
-    #[must_use]
     pub fn commits(&self) -> (Arc<[u64]>, Arc<[u64]>) {
         let load =
             |of: &[CachePadded<AtomicU64>]| of.iter().map(|index| index.0.load(SeqCst)).collect();
@@ -217,7 +210,6 @@ impl Order {
     }
 
     /// Whether a checkpoint was requested since the last call.
-    #[must_use]
     pub fn take_checkpoint_request(&self) -> bool {
         self.wants_checkpoint.load(Relaxed) && self.wants_checkpoint.swap(false, SeqCst)
     }
@@ -229,7 +221,6 @@ impl Order {
     }
 
     /// Whether another member is copying a checkpoint or restarting from it.
-    #[must_use]
     pub fn is_copied(&self, now_ms: u64) -> bool {
         now_ms < self.copied_until_ms.load(Relaxed)
     }
@@ -240,7 +231,6 @@ impl Order {
     }
 
     /// Whether any core's log write has stalled.
-    #[must_use]
     pub fn hangs(&self, now_ms: u64) -> bool {
         now_ms < self.hangs_until_ms.load(Relaxed)
     }
@@ -252,23 +242,19 @@ impl Order {
     }
 
     /// The partly applied large revision, if any.
-    #[must_use]
     pub fn applying(&self, now_ms: u64) -> Option<Revision> {
         let (at, until_ms) = (Revision(self.applying.0.load(SeqCst)), &self.applying.1);
         (now_ms < until_ms.load(SeqCst) && self.watermark() < at).then_some(at)
     }
 
-    #[must_use]
     pub fn usage(&self) -> &Arc<Usage> {
         &self.usage
     }
 
-    #[must_use]
     pub fn leader(&self) -> &Arc<Leader> {
         &self.leader
     }
 
-    #[must_use]
     pub fn pins(&self) -> &Arc<Pins> {
         &self.pins
     }

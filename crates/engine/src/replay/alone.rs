@@ -17,7 +17,6 @@ use crate::lane::Stored;
 use crate::order::EpochRecord;
 
 /// The latest membership version in lane 0, committed or not, or 0 if there is none.
-#[must_use]
 pub fn newest_version(recovery: &Recovery) -> u64 {
     let entries = recovery.lanes.first().into_iter().flat_map(|lane| lane.group.entries());
     let versions = entries.filter_map(|(_, _, data)| match Reader::new(data).record() {

@@ -74,7 +74,6 @@ pub struct Draft {
 
 impl Draft {
     /// Creates a draft on top of the checkpoint `base`.
-    #[must_use]
     pub fn new(base: Option<&Arc<Base>>) -> Draft {
         // The store owns all keys for now, because applying a tombstone must find the key in the
         // checkpoint.
@@ -108,7 +107,6 @@ impl Draft {
     }
 
     /// Whether the draft was settled with this version of the map.
-    #[must_use]
     pub fn knows(&self, map: &RangeMap) -> bool {
         self.map_version == map.version()
     }

@@ -68,7 +68,6 @@ enum RecordOrder {
 
 impl<'a> LaneReader<'a> {
     /// Creates a reader that keeps the entries.
-    #[must_use]
     pub fn new(lane: LaneId, checkpoint: &'a CheckpointState) -> LaneReader<'a> {
         let cut = checkpoint.lanes.get(usize::from(lane.0)).copied().unwrap_or_default();
         LaneReader {
@@ -86,7 +85,6 @@ impl<'a> LaneReader<'a> {
 
     /// Creates a reader that returns the writes for a [`Draft`](super::Draft), and keeps only each
     /// entry's index and term.
-    #[must_use]
     pub fn drafting(lane: LaneId, checkpoint: &'a CheckpointState) -> LaneReader<'a> {
         let mut reader = LaneReader::new(lane, checkpoint);
         reader.is_drafting = true;

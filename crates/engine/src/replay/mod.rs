@@ -88,38 +88,32 @@ struct RecordPosition {
 
 impl Merge {
     /// Resumes from a state at revision `at` that contains each lane's entries up to `cuts`.
-    #[must_use]
     pub fn new(at: Revision, cuts: &[Cut], epochs: Epochs) -> Merge {
         let lane = |cut: &Cut| Lane { newest: cut.index, passed: *cut, ..Lane::default() };
         Merge { at, epochs, lanes: cuts.iter().map(lane).collect(), ..Merge::default() }
     }
 
     /// The revision up to which everything is applied.
-    #[must_use]
     pub fn at(&self) -> Revision {
         self.at
     }
 
     /// The revision at which the last [`Merge::step`] stopped because no lane has it. Revisions
     /// have no gaps (R3), so this means that entries were lost.
-    #[must_use]
     pub fn missing(&self) -> Option<Revision> {
         self.missing
     }
 
-    #[must_use]
     pub fn epochs(&self) -> &Epochs {
         &self.epochs
     }
 
     /// The index of the last entry received for `lane`.
-    #[must_use]
     pub fn newest(&self, lane: LaneId) -> u64 {
         self.lanes[usize::from(lane.0)].newest
     }
 
     /// The last entry of `lane` up to which all records are applied or void.
-    #[must_use]
     pub fn passed(&self, lane: LaneId) -> Cut {
         self.lanes[usize::from(lane.0)].passed
     }
@@ -159,7 +153,6 @@ impl Merge {
 
     /// The resume revision P (R5): the highest revision up to which none is missing. Panics if a
     /// lane's revisions do not ascend.
-    #[must_use]
     pub fn cut(&self) -> Revision {
         self.cut_up_to(u64::MAX)
     }
@@ -167,7 +160,6 @@ impl Merge {
     /// The highest revision up to which none is missing or can still become void (R12). An epoch's
     /// entries count only once its record has arrived, because that record may void earlier
     /// entries.
-    #[must_use]
     pub fn proven(&self) -> Revision {
         self.cut_up_to(self.epochs.last().map_or(0, |last| last.epoch))
     }

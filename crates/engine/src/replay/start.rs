@@ -56,7 +56,6 @@ pub enum RecoverError {
 
 impl RecoverError {
     /// Whether the logs contain something that only a newer release can have written.
-    #[must_use]
     pub fn is_newer(&self) -> bool {
         matches!(
             self,
@@ -158,7 +157,6 @@ impl Recovery {
     }
 
     /// Merges the entries of all lanes, ignoring epochs after `epoch`.
-    #[must_use]
     pub fn merge(&self, epoch: u64) -> Merge {
         let Start { at, cuts, epochs, .. } = &self.start;
         let mut merge = Merge::new(*at, cuts, epochs.clone());

@@ -29,7 +29,6 @@ pub struct RequestId {
 
 impl RequestId {
     /// An ID for a request that the member issues itself.
-    #[must_use]
     pub fn of_member(number: u64) -> RequestId {
         RequestId { number, permit: Permit::MEMBER }
     }
@@ -145,7 +144,6 @@ pub struct Import {
 
 impl Request {
     /// The approximate memory for the request and its reply.
-    #[must_use]
     pub fn memory_bytes(&self) -> usize {
         /// The size of a request without keys and values.
         const LEAST: usize = 256;
@@ -246,7 +244,6 @@ pub enum Reply {
 
 impl Reply {
     /// Whether this is the kind of reply that the leader gives to `request`.
-    #[must_use]
     pub fn answers(&self, request: &Request) -> bool {
         match request {
             Request::LeaseKeepAlive { ids } => {

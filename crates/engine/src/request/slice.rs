@@ -24,7 +24,6 @@ impl ReadLimits {
     /// For any other range. Takes about half a millisecond; 1,000 keys of 256 bytes take 300 µs.
     pub const RANGE: ReadLimits = ReadLimits { keys: 2048, bytes: 1 << 20 };
 
-    #[must_use]
     pub fn of(range: &pb::RangeRequest) -> ReadLimits {
         if range.range_end.is_empty() { ReadLimits::KEY } else { ReadLimits::RANGE }
     }

@@ -157,7 +157,6 @@ pub struct Balancer {
 
 impl Balancer {
     /// Lane k is on core k modulo `cores`.
-    #[must_use]
     pub fn new(lanes: u16, cores: u16) -> Balancer {
         Balancer {
             reports: vec![VecDeque::new(); usize::from(lanes)],
@@ -181,7 +180,6 @@ impl Balancer {
 
     /// Returns the next worthwhile move, if any. Call about once a second while no range is moving,
     /// and immediately after a move completes.
-    #[must_use]
     pub fn decide(&self, map: &RangeMap) -> Option<Move> {
         let (loads, mut samples) = self.attribute(map);
         if is_low_load(&loads)

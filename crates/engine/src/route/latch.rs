@@ -112,7 +112,6 @@ impl<W> Default for Latches<W> {
 
 impl<W> Latches<W> {
     /// Whether there are no claims, so that any write may run.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.claims.is_empty()
     }
@@ -133,7 +132,6 @@ impl<W> Latches<W> {
     }
 
     /// Whether a single-shard write may run now.
-    #[must_use]
     pub fn may_pass(&self, claim: &Claim) -> bool {
         self.is_idle() || self.index.blocker(claim, None, ClaimKind::First, u64::MAX).is_none()
     }

@@ -23,7 +23,6 @@ impl Default for RangeMap {
 
 impl RangeMap {
     /// Builds the map from a control record. Panics unless `starts` ascends from the empty key.
-    #[must_use]
     pub fn new(version: u64, starts: Vec<(Bytes, LaneId)>) -> RangeMap {
         assert!(starts.first().is_some_and(|(start, _)| start.is_empty()), "no owner for all keys");
         assert!(starts.is_sorted_by(|a, b| a.0 < b.0), "boundaries must ascend");
@@ -31,19 +30,16 @@ impl RangeMap {
     }
 
     /// Increases by one with each change.
-    #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
     /// The first key of each range and its owner, ascending.
-    #[must_use]
     pub fn starts(&self) -> &[(Bytes, LaneId)] {
         &self.starts
     }
 
     /// The lane that owns `key`. O(log ranges).
-    #[must_use]
     pub fn lane_of(&self, key: &[u8]) -> LaneId {
         self.starts[self.slot_of(key)].1
     }
@@ -61,7 +57,6 @@ impl RangeMap {
 
     /// Splits `range` at the map's boundaries. Returns the subranges in key order, each with its
     /// owner.
-    #[must_use]
     pub fn pieces(&self, range: &KeyRange) -> Vec<(KeyRange, LaneId)> {
         if range.is_empty() {
             return Vec::new();
@@ -72,7 +67,6 @@ impl RangeMap {
     }
 
     /// The first [subrange](RangeMap::pieces) of `range`, which may be empty. O(log ranges).
-    #[must_use]
     pub fn first_piece(&self, range: &KeyRange) -> KeyRange {
         let slot = self.slot(self.slot_of(&range.start));
         slot.intersect(range).unwrap_or_else(|| range.clone())
@@ -80,14 +74,12 @@ impl RangeMap {
 
     /// The lane that owns all of `range`, if there is one. The owner of an empty range is the lane
     /// that owns `range.start`.
-    #[must_use]
     pub fn sole_owner(&self, range: &KeyRange) -> Option<LaneId> {
         let slot = self.slot_of(&range.start);
         let whole = range.is_empty() || self.slot(slot).covers(range);
         whole.then(|| self.starts[slot].1)
     }
 
-    #[must_use]
     pub fn owns(&self, lane: LaneId, range: &KeyRange) -> bool {
         self.sole_owner(range) == Some(lane)
     }
@@ -98,7 +90,6 @@ impl RangeMap {
     }
 
     /// The next version of the map, in which `to` owns `range`.
-    #[must_use]
     pub fn moved(&self, range: &KeyRange, to: LaneId) -> RangeMap {
         let mut starts: Vec<(Bytes, LaneId)> = Vec::with_capacity(self.starts.len() + 2);
         let mut push = |start: Bytes, lane: LaneId| {

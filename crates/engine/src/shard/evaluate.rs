@@ -70,7 +70,6 @@ impl Shard {
 
     /// Whether a request's deletions, across all branches, can exceed one chunk. Reads at most one
     /// chunk of keys.
-    #[must_use]
     pub fn deletes_much(&self, request: &Request) -> bool {
         let mut budget = Budget::new(&self.limits);
         let mut exceeds = |delete: &pb::DeleteRangeRequest| {

@@ -56,12 +56,10 @@ impl Shard {
     }
 
     /// The highest revision applied here.
-    #[must_use]
     pub fn highest(&self) -> Revision {
         self.store.highest()
     }
 
-    #[must_use]
     pub fn store(&self) -> &Store {
         &self.store
     }
@@ -76,19 +74,16 @@ impl Shard {
         self.store.collect(upto, budget)
     }
 
-    #[must_use]
     pub fn attached(&self) -> &lease::AttachedKeys {
         &self.attached
     }
 
     /// This shard's keys attached to `lease`, in order.
-    #[must_use]
     pub fn keys_of(&self, lease: LeaseId) -> Vec<bytes::Bytes> {
         self.attached.keys(lease).map(bytes::Bytes::copy_from_slice).collect()
     }
 
     /// Whether a key in `range` is attached to one of `leases`, or to any lease if `None`.
-    #[must_use]
     pub fn holds(&self, leases: Option<&[LeaseId]>, range: &KeyRange) -> bool {
         match leases {
             None => self.attached.holds(None, range),
@@ -98,7 +93,6 @@ impl Shard {
 
     /// The keys attached to `lease` as of revision `at`. Keys changed since then are looked up in
     /// the history, so `at` should be recent.
-    #[must_use]
     pub fn keys_of_at(&self, lease: LeaseId, at: Revision) -> Vec<bytes::Bytes> {
         let mut changed = Vec::new();
         self.store.history(&KeyRange::all(), at.next(), self.highest(), &mut |version| {

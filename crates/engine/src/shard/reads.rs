@@ -239,7 +239,6 @@ impl Shard {
 
     /// Returns about `max_bytes` of the events in `range`, from position `from` through revision
     /// `through`. Splits a revision only if it is large.
-    #[must_use]
     pub fn history(
         &self,
         range: &KeyRange,

@@ -208,7 +208,6 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Whether a graceful shutdown has completed.
-    #[must_use]
     pub fn has_left(&self) -> bool {
         self.leaving == Some(true) && self.streams.is_empty()
     }

@@ -133,12 +133,10 @@ const OUT_BYTES_MAX: usize = 128 << 10;
 const ENDED_MAX: usize = 128;
 
 impl<D: Buf> Connection<D> {
-    #[must_use]
     pub fn server(limits: Limits) -> Connection<D> {
         Connection::new(Side::Server, limits)
     }
 
-    #[must_use]
     pub fn client(limits: Limits) -> Connection<D> {
         Connection::new(Side::Client, limits)
     }
@@ -300,7 +298,6 @@ impl<D: Buf> Connection<D> {
         self.patience.spend(units).map_err(|_| Fault::Connection(Reason::ENHANCE_YOUR_CALM))
     }
 
-    #[must_use]
     pub fn open_streams(&self) -> usize {
         self.streams.len()
     }

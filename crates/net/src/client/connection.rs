@@ -74,7 +74,6 @@ pub enum Error {
 
 impl Error {
     /// Whether the server rejected the call, so that a retry would fail too.
-    #[must_use]
     pub fn is_refusal(&self) -> bool {
         match self {
             Error::Status { code, message } => {

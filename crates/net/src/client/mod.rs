@@ -76,19 +76,16 @@ pub struct Client {
 
 impl Client {
     /// Creates a client, which connects lazily on the first call.
-    #[must_use]
     pub fn new(settings: Settings) -> Client {
         let (open, next, connecting) = (RefCell::default(), RefCell::new(0), Mutex::default());
         Client { settings, open, next, connecting }
     }
 
     /// Returns a client restricted to `endpoint`.
-    #[must_use]
     pub fn only(&self, endpoint: &str) -> Client {
         Client::new(Settings { endpoints: vec![endpoint.to_owned()], ..self.settings.clone() })
     }
 
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

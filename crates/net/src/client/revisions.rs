@@ -86,12 +86,10 @@ pub struct Known {
 
 impl Known {
     /// A revision known only by number, such as a backup's.
-    #[must_use]
     pub fn number(revision: i64) -> Known {
         Known { revision, events: Vec::new() }
     }
 
-    #[must_use]
     pub fn new(changes: &Changes) -> Known {
         let events = changes.events.iter().map(checksum).collect();
         Known { revision: changes.revision, events }
@@ -146,7 +144,6 @@ pub struct Revisions {
 
 impl Revisions {
     /// Reads the revisions after `last`. The source must not have compacted beyond `last`.
-    #[must_use]
     pub fn after(client: Rc<Client>, last: Known) -> Revisions {
         let arrived = VecDeque::new();
         Revisions {
@@ -161,7 +158,6 @@ impl Revisions {
     }
 
     /// Requires the source to have this cluster ID. By default, the first ID seen is pinned.
-    #[must_use]
     pub fn of_cluster(mut self, id: u64) -> Revisions {
         self.cluster = Some(id);
         self

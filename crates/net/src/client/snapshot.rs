@@ -36,7 +36,6 @@ pub enum Error {
 
 /// Whether a file of this length ends with a checksum. Without one, the length is a multiple of
 /// 512.
-#[must_use]
 pub fn has_checksum(bytes: u64) -> bool {
     bytes % 512 == SHA256_BYTES as u64
 }

@@ -45,12 +45,10 @@ impl<O, K, T> Default for Turns<O, K, T> {
 }
 
 impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
-    #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }

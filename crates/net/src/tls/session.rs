@@ -23,18 +23,15 @@ impl Session {
     }
 
     /// The client certificate's common name, or `None` without `--client-cert-auth`.
-    #[must_use]
     pub fn common_name(&self) -> Option<&Arc<str>> {
         self.common_name.as_ref()
     }
 
-    #[must_use]
     pub fn has_peer_certificate(&self) -> bool {
         self.connection.peer_certificates().is_some()
     }
 
     /// Whether the peer has sent `close_notify`.
-    #[must_use]
     pub fn has_peer_closed(&self) -> bool {
         self.has_peer_closed
     }

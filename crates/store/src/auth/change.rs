@@ -199,13 +199,11 @@ impl Store {
     }
 
     /// A no-op record.
-    #[must_use]
     pub fn same(&self) -> Auth {
         Auth { enabled: self.enabled, revision: self.revision, ..Auth::default() }
     }
 
     /// Whether this store is newer than `change`.
-    #[must_use]
     pub fn is_after(&self, change: &Auth) -> bool {
         self.same().version() > change.version()
     }

@@ -35,13 +35,11 @@ impl Permit {
     pub const MEMBER: Permit = Permit(u64::MAX);
 
     /// The wire encoding. It maps [`Permit::MEMBER`] to 0 because small numbers encode compactly.
-    #[must_use]
     pub fn number(self) -> u64 {
         self.0.wrapping_add(1)
     }
 
     /// The inverse of [`Permit::number`].
-    #[must_use]
     pub fn from_number(number: u64) -> Permit {
         Permit(number.wrapping_sub(1))
     }
@@ -119,7 +117,6 @@ impl Store {
     }
 
     /// Whether an existing watch by `who` is still authorized.
-    #[must_use]
     pub fn may_go_on(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
         let Some(Principal { user, revision }) = who else { return !self.enabled };
         let now = Principal { user: Arc::clone(user), revision: self.revision };
@@ -147,7 +144,6 @@ impl Store {
     }
 
     /// The permit for a request authorized against this store.
-    #[must_use]
     pub fn permit(&self) -> Permit {
         Permit(2 * self.revision + u64::from(self.enabled))
     }
@@ -163,7 +159,6 @@ impl Store {
 
     /// The keys that the caller may not access. A request that names a lease is rejected if any of
     /// them is attached to the lease.
-    #[must_use]
     pub fn forbidden(&self, who: Option<&Principal>, access: Access) -> Forbidden {
         match self.keys_for(who, access) {
             _ if self.check_admin(who).is_ok() => Forbidden::default(),

@@ -126,29 +126,24 @@ impl Default for Store {
 }
 
 impl Store {
-    #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
     /// The auth revision, which increases with every change to users or roles.
-    #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
     /// Whether the store is still in its initial state.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Store::default()
     }
 
-    #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name.as_bytes()).map(|user| &**user)
     }
 
-    #[must_use]
     pub fn role(&self, name: &str) -> Option<&authpb::Role> {
         self.roles.get(name.as_bytes()).map(|role| &**role)
     }
@@ -165,13 +160,11 @@ impl Store {
 
     /// Whether a token issued to `user` at auth revision `revision` is still valid. Changing the
     /// password, deleting the user or disabling auth invalidates it.
-    #[must_use]
     pub fn honours(&self, user: &str, revision: u64) -> bool {
         revision >= self.disabled_at && self.user(user).is_some_and(|user| user.since <= revision)
     }
 
     /// Whether applying `change` would revoke access from any caller.
-    #[must_use]
     pub fn loses_by(&self, change: &Auth) -> bool {
         let role_loses = |(name, new): &(Bytes, Option<authpb::Role>)| {
             let new = new.as_ref().map_or(&[][..], |role| &role.key_permission);
@@ -238,7 +231,6 @@ impl Store {
     }
 
     /// The redo record that turns this store into `new`.
-    #[must_use]
     pub fn replace_by(&self, new: &Store) -> Auth {
         let mut change = new.record();
         let gone = self.users.keys().filter(|name| !new.users.contains_key(*name));
@@ -249,7 +241,6 @@ impl Store {
     }
 
     /// The redo record that turns an empty store into this one.
-    #[must_use]
     pub fn record(&self) -> Auth {
         let users = self.users.iter().map(|(name, user)| (name.clone(), Some(user.record.clone())));
         let roles = self.roles.iter().map(|(name, role)| (name.clone(), Some((**role).clone())));
@@ -263,18 +254,15 @@ impl Store {
 }
 
 impl User {
-    #[must_use]
     pub fn record(&self) -> &authpb::User {
         &self.record
     }
 
-    #[must_use]
     pub fn has_role(&self, role: &str) -> bool {
         self.record.roles.iter().any(|granted| granted == role)
     }
 
     /// Whether the user can authenticate only with a certificate.
-    #[must_use]
     pub fn has_no_password(&self) -> bool {
         self.record.options.is_some_and(|options| options.no_password)
     }

@@ -25,7 +25,6 @@ pub struct Members {
 impl Members {
     /// The initial membership of a new cluster, from the names and peer URLs in
     /// `--initial-cluster`. Returns `None` if `own_name` is not among them.
-    #[must_use]
     pub fn first(
         cluster: &[(String, Vec<String>)],
         token: &str,
@@ -46,7 +45,6 @@ impl Members {
     }
 
     /// This member, or `None` if it has been removed from the cluster.
-    #[must_use]
     pub fn own(&self) -> Option<&pb::Member> {
         self.configuration.members.iter().find(|member| member.id == self.own_id)
     }
@@ -65,7 +63,6 @@ pub struct Named {
 }
 
 impl Named {
-    #[must_use]
     pub fn of(member: &pb::Member) -> Named {
         Named { id: member.id, name: member.name.clone() }
     }
@@ -125,7 +122,6 @@ pub fn check_marks(list: &Configuration, member: u64, theirs: Marks) -> Result<(
 /// Whether `list` may be sent to `member`, whose membership is older. A member without data adopts
 /// the list's incarnation ID and is then treated as part of the cluster, so it must pass
 /// [`check_marks`] first.
-#[must_use]
 pub fn may_share(list: &Configuration, member: u64, theirs: Marks) -> bool {
     (list.birth != 0 || theirs.birth == 0) && check_marks(list, member, theirs).is_ok()
 }
@@ -133,7 +129,6 @@ pub fn may_share(list: &Configuration, member: u64, theirs: Marks) -> bool {
 /// Creates a member that joins an existing cluster. As in etcd, its ID also depends on the Unix
 /// time `now_s`, so a removed member can be replaced by one with the same URLs. `peer_urls` must be
 /// sorted.
-#[must_use]
 pub fn joining(peer_urls: Vec<String>, is_learner: bool, now_s: u64) -> pb::Member {
     let id = member_id(&peer_urls, &now_s.to_string());
     pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..pb::Member::default() }

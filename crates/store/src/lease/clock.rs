@@ -83,7 +83,6 @@ impl Clock {
     }
 
     /// Returns the granted TTL and the remaining TTL (rounded down), in seconds.
-    #[must_use]
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
         let lease = self.leases.get(&id)?;
         Some((lease.ttl_s, (lease.deadline_ms.saturating_sub(now_ms) / 1000) as i64))

@@ -37,12 +37,10 @@ impl AttachedKeys {
         }
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 
-    #[must_use]
     pub fn lease(&self, key: &[u8]) -> LeaseId {
         self.leases.get(key).copied().unwrap_or(LeaseId::NONE)
     }
@@ -53,7 +51,6 @@ impl AttachedKeys {
     }
 
     /// Whether any key in `range` is attached to `lease` (to any lease if `None`). O(log keys).
-    #[must_use]
     pub fn holds(&self, lease: Option<LeaseId>, range: &KeyRange) -> bool {
         if range.is_empty() {
             return false;

@@ -37,7 +37,6 @@ impl Table {
         self.0.remove(&lease)
     }
 
-    #[must_use]
     pub fn contains(&self, lease: LeaseId) -> bool {
         self.0.contains_key(&lease)
     }
@@ -47,12 +46,10 @@ impl Table {
         self.0.iter().map(|(lease, logged)| (*lease, *logged))
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -202,56 +202,47 @@ impl Base {
     }
 
     /// The image's revision. It contains everything visible at that revision and nothing newer.
-    #[must_use]
     pub fn at(&self) -> Revision {
         self.at
     }
 
     /// The descriptors of all blocks, in key order.
-    #[must_use]
     pub fn blocks(&self) -> &[BlockRef] {
         &self.blocks
     }
 
     /// The number of keys, including those whose latest version is a tombstone.
-    #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
     }
 
     /// The number of keys whose latest version is not a tombstone.
-    #[must_use]
     pub fn live(&self) -> u64 {
         self.live_before.last().copied().unwrap_or(0)
     }
 
     /// The number of versions, including tombstones.
-    #[must_use]
     pub fn versions(&self) -> u64 {
         self.versions
     }
 
     /// Key and value bytes of all versions. A key is counted once for each version.
-    #[must_use]
     pub fn logical_bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Total size of all blocks, excluding the gaps between them.
-    #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
     }
 
     /// The first corruption detected, if any.
-    #[must_use]
     pub fn fault(&self) -> Option<Corrupt> {
         self.fault.get().cloned()
     }
 
     /// The number of reads that failed on a corrupt block. Callers compare it before and after
     /// their reads to detect a possible failure.
-    #[must_use]
     pub fn bad_reads(&self) -> u64 {
         self.bad_reads.load(Ordering::Relaxed)
     }
@@ -323,14 +314,12 @@ impl Base {
     }
 
     /// A cursor over the keys in `range`, each with all its versions.
-    #[must_use]
     pub fn cursor(&self, range: &KeyRange) -> Cursor<'_> {
         Cursor::new(self, range)
     }
 
     /// The versions of keys in `ranges` with revisions in `from..=through`, in position order,
     /// including tombstones. The ranges must not overlap.
-    #[must_use]
     pub fn history<'a>(
         &'a self,
         ranges: &[KeyRange],
@@ -351,7 +340,6 @@ impl Base {
     }
 
     /// Resumes a [paused](History::pause) iterator. It must have been created on this base.
-    #[must_use]
     pub fn resume(&self, merge: HistoryMerge) -> History<'_> {
         History::new(self, merge)
     }
@@ -432,7 +420,6 @@ impl Base {
     }
 
     /// A block's raw bytes.
-    #[must_use]
     pub fn bytes_of(&self, number: usize) -> &[u8] {
         let row = &self.blocks[number];
         let file = self.files[self.file_of[number] as usize].bytes();

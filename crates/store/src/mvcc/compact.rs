@@ -26,14 +26,12 @@ impl Collected {
 impl Store {
     /// The revision of the last compaction, or zero if there was none. Reads below it are not
     /// possible.
-    #[must_use]
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
 
     /// The revision up to which garbage collection has run or is running. Versions below it may be
     /// missing.
-    #[must_use]
     pub fn collected(&self) -> Revision {
         self.collected.upto
     }

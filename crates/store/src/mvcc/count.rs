@@ -12,7 +12,6 @@ impl Store {
     /// The number of keys in `range` that are live at `at` (`None` means latest).
     ///
     /// O(log n + versions above `at`) or O(keys in the range), whichever is less.
-    #[must_use]
     pub fn count(&self, range: &KeyRange, at: Option<Revision>) -> usize {
         let at = at.unwrap_or(Revision::MAX);
         self.count_within(range, at, usize::MAX).expect("there is no limit")
@@ -20,7 +19,6 @@ impl Store {
 
     /// Like [`Store::count`], but returns `None` rather than read more than about `steps_max` keys
     /// or versions.
-    #[must_use]
     pub fn count_within(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<usize> {
         if let Some(key) = range.as_single() {
             return Some(usize::from(self.get_at(key, at).is_some()));
@@ -33,7 +31,6 @@ impl Store {
     /// includes keys that were not live then.
     ///
     /// O(log n) for the latest revision, O(keys in the range) for older ones.
-    #[must_use]
     pub fn keys_read(&self, range: &KeyRange, at: Option<Revision>) -> usize {
         let Some(at) = at else { return self.count(range, None) };
         let mut keys = LayerMerge::new(self, range, false);
@@ -41,7 +38,6 @@ impl Store {
     }
 
     /// The number of live keys.
-    #[must_use]
     pub fn keys(&self) -> usize {
         self.count(&KeyRange::all(), None)
     }

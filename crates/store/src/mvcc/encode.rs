@@ -17,7 +17,6 @@ const VALUE: u8 = 5 << 3 | 2;
 const LEASE: u8 = 6 << 3;
 
 impl VersionRef<'_> {
-    #[must_use]
     pub fn to_kv(&self) -> KeyValue {
         KeyValue {
             key: self.key.to_vec().into(),
@@ -31,7 +30,6 @@ impl VersionRef<'_> {
 
     /// The length of the encoded message.
     #[inline]
-    #[must_use]
     pub fn kv_len(&self) -> usize {
         let number = |n: i64| if n == 0 { 0 } else { 1 + encoded_len_varint(n as u64) };
         let field = |bytes: &[u8]| match bytes.len() {
@@ -78,7 +76,6 @@ impl VersionRef<'_> {
     }
 
     /// The number of bytes that [`VersionRef::put_value`] writes.
-    #[must_use]
     pub fn value_len(&self) -> usize {
         self.as_stored().kv_len()
     }

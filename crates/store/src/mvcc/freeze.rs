@@ -54,7 +54,6 @@ impl Store {
     }
 
     /// The layer from which a checkpoint is being built, if there is one.
-    #[must_use]
     pub fn frozen(&self) -> Option<&Arc<Layer>> {
         self.frozen.as_ref().map(|frozen| &frozen.layer)
     }
@@ -81,7 +80,6 @@ impl Store {
         self.base.set(base, self.collected.upto());
     }
 
-    #[must_use]
     pub fn base(&self) -> Option<&Arc<Base>> {
         self.base.get()
     }
@@ -111,7 +109,6 @@ impl Store {
 
     /// The first corrupt block that any of the member's stores has read. Its keys are missing from
     /// all later results.
-    #[must_use]
     pub fn fault(&self) -> Option<Corrupt> {
         self.base.get()?.fault()
     }
@@ -125,7 +122,6 @@ impl Store {
     }
 
     /// The number of attempts to read a corrupt block, across all of the member's stores.
-    #[must_use]
     pub fn bad_reads(&self) -> u64 {
         self.base.get().map_or(0, |base| base.bad_reads())
     }

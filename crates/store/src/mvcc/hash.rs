@@ -31,7 +31,6 @@ impl Default for Digest {
 }
 
 impl Digest {
-    #[must_use]
     pub fn new() -> Digest {
         Digest(crc32c::crc32c(b"key"))
     }
@@ -41,7 +40,6 @@ impl Digest {
     }
 
     /// The hash that HashKV returns.
-    #[must_use]
     pub fn value(self) -> u32 {
         self.0
     }
@@ -69,13 +67,11 @@ impl HashWalk {
     /// There is one exception, as in etcd: if the member has no live key at that revision, all
     /// versions that survive compaction are included. The caller must then pass `compacted` as
     /// `kept_at`.
-    #[must_use]
     pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
         HashWalk { from: (Revision::FIRST, 0), through, kept_at, compacted, base: None }
     }
 
     /// All records before this position have been returned.
-    #[must_use]
     pub fn next(&self) -> Position {
         self.from
     }
@@ -141,7 +137,6 @@ pub fn push_record(version: &VersionRef<'_>, out: &mut Vec<u8>) {
 }
 
 /// A version's key in etcd's backend, and its length, which is one greater for a tombstone.
-#[must_use]
 pub fn revision_key(at: Position, tombstone: bool) -> ([u8; REVISION_KEY_BYTES + 1], usize) {
     let mut key = [TOMBSTONE; REVISION_KEY_BYTES + 1];
     key[..8].copy_from_slice(&at.0.0.to_be_bytes());

@@ -81,20 +81,17 @@ impl Layer {
     }
 
     /// The number of keys, including those with only a tombstone.
-    #[must_use]
     pub fn keys(&self) -> usize {
         self.index.sum().keys as usize
     }
 
     /// The number of versions, including tombstones and garbage.
-    #[must_use]
     pub fn versions(&self) -> usize {
         self.revisions.len()
     }
 
     /// The layer's memory usage, including glibc's allocation rounding. A version removed from a
     /// pack is no longer counted, although the pack is freed only with its last version.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.heap_bytes
             + self.slots.bytes()
@@ -104,7 +101,6 @@ impl Layer {
     }
 
     /// Key and value bytes of all versions.
-    #[must_use]
     pub fn logical_bytes(&self) -> usize {
         self.logical_bytes
     }

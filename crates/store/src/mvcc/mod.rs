@@ -95,7 +95,6 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    #[must_use]
     pub fn new() -> Store {
         Store {
             active: Layer::new(),
@@ -181,7 +180,6 @@ impl Store {
     }
 
     /// The latest version of `key`, unless it is a tombstone.
-    #[must_use]
     pub fn newest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         match self.active.entry(key) {
             Some(entry) => entry.live(),
@@ -190,7 +188,6 @@ impl Store {
     }
 
     /// The version of `key` visible at `at`, unless it is a tombstone.
-    #[must_use]
     pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         if let Some(entry) = self.active.entry(key)
             && let Some(version) = entry.versions.at(at)
@@ -201,7 +198,6 @@ impl Store {
     }
 
     /// The version of `key` at exactly `position`; it may be a tombstone.
-    #[must_use]
     pub fn version_at(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
         if position.0 <= self.base.at() {
             return self.base.version_at(key, position);
@@ -213,14 +209,12 @@ impl Store {
 
     /// The `prev_kv` for the event at `position`: the version of `key` at the preceding revision.
     /// Returns `None` if the key did not exist then, or if that revision is compacted.
-    #[must_use]
     pub fn before(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
         let at = position.0.prev();
         if at < self.compacted { None } else { self.get_at(key, at) }
     }
 
     /// Whether any key is live at `at`.
-    #[must_use]
     pub fn has_value_at(&self, at: Revision) -> bool {
         let mut found = false;
         self.scan(&KeyRange::all(), Some(at), &mut |_| {
@@ -293,20 +287,17 @@ impl Store {
 
     /// The highest revision applied or imported and not rolled back by [`Store::drop_above`]. Never
     /// below the checkpoint's revision.
-    #[must_use]
     pub fn highest(&self) -> Revision {
         self.highest
     }
 
     /// The number of versions in memory, including tombstones and garbage.
-    #[must_use]
     pub fn versions(&self) -> usize {
         self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
     }
 
     /// The store's memory, including glibc's allocation rounding, plus its share of the base files.
     /// O(1).
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.active.bytes()
             + self.frozen().map_or(0, |layer| layer.bytes())
@@ -314,19 +305,16 @@ impl Store {
     }
 
     /// Total key and value bytes put since startup.
-    #[must_use]
     pub fn put_bytes(&self) -> u64 {
         self.put_bytes
     }
 
     /// Approximate total memory of all versions ever added. Never decreases.
-    #[must_use]
     pub fn grown_bytes(&self) -> u64 {
         self.grown_bytes
     }
 
     /// Key and value bytes of all versions, including garbage that only a checkpoint removes. O(1).
-    #[must_use]
     pub fn logical_bytes(&self) -> usize {
         self.active.logical_bytes()
             + self.frozen().map_or(0, |layer| layer.logical_bytes())
@@ -337,7 +325,6 @@ impl Store {
     ///
     /// Exact for versions in memory. Garbage in the base is estimated from averages until the next
     /// checkpoint removes it.
-    #[must_use]
     pub fn bytes_in_use(&self) -> usize {
         let layers = self.frozen().map(|layer| &**layer).into_iter().chain([&self.active]);
         let (used, hidden) = layers.fold((self.base.bytes_in_use(), 0), |(used, hidden), l| {
@@ -347,7 +334,6 @@ impl Store {
     }
 
     /// The active layer's first key in `range`. Call [`Store::export`] until this returns `None`.
-    #[must_use]
     pub fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
         self.active.first_slot(range).map(|slot| self.active.slots.key(slot))
     }

@@ -34,13 +34,11 @@ impl fmt::Debug for Piece {
 
 impl Piece {
     /// True if the range had no keys left.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
     /// Memory used by its versions.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -37,7 +37,6 @@ struct BatchVersion {
 }
 
 impl Batch {
-    #[must_use]
     pub fn with_capacity(bytes: usize) -> Batch {
         Batch { versions: Pack::with_capacity(bytes), ..Batch::default() }
     }
@@ -75,19 +74,16 @@ impl Batch {
     }
 
     /// Key and value bytes.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Approximate memory that the versions need once applied.
-    #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         (self.bytes + self.changes.len() * VERSION_BYTES) as u64
     }
 
     /// Whether any version has a lease.
-    #[must_use]
     pub fn binds(&self) -> bool {
         self.binds
     }

@@ -276,12 +276,10 @@ pub struct VersionRef<'a> {
 }
 
 impl VersionRef<'_> {
-    #[must_use]
     pub fn is_tombstone(&self) -> bool {
         self.version == 0
     }
 
-    #[must_use]
     pub fn position(&self) -> Position {
         (self.modified, self.sub)
     }

@@ -26,18 +26,15 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    #[must_use]
     pub fn count(&self) -> usize {
         self.count
     }
 
     /// The encoded writes, which follow [`Chunk::begin_record`].
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    #[must_use]
     pub fn writes(&self) -> Writes<'_> {
         Writes::encoded(self.count, &self.bytes)
     }
@@ -103,12 +100,10 @@ impl Chunks {
         self.chunks.iter().flat_map(Chunk::writes)
     }
 
-    #[must_use]
     pub fn to_vec(&self) -> Vec<Write> {
         self.chunks.iter().flat_map(|chunk| chunk.writes().to_vec()).collect()
     }
 
-    #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.bytes.len()).sum()
     }

@@ -64,7 +64,6 @@ pub enum SeenChange<'a> {
 }
 
 impl Change {
-    #[must_use]
     pub fn borrowed(&self) -> SeenChange<'_> {
         match *self {
             Change::Put { ref value, create, version, lease } => {
@@ -84,7 +83,6 @@ impl<'a> SeenChange<'a> {
     }
 
     /// The key's lease after the change.
-    #[must_use]
     pub fn lease(&self) -> LeaseId {
         match self {
             SeenChange::Put { lease, .. } => *lease,
@@ -100,7 +98,6 @@ impl<'a> Writes<'a> {
     }
 
     /// Whether these are the last writes of their revision.
-    #[must_use]
     pub fn completes(&self) -> bool {
         self.part.is_none_or(|part| part.is_last)
     }
@@ -110,20 +107,17 @@ impl<'a> Writes<'a> {
         (self.part.map_or(0, |part| part.first_sub)..).zip(self)
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.first.is_none() && self.left == 0
     }
 
     /// Approximate size of the remaining writes.
-    #[must_use]
     pub fn len_bytes(&self) -> usize {
         let first = self.first.map_or(0, |(key, change)| key.len() + change.value().len());
         first + self.bytes.len()
     }
 
     /// Copies the remaining writes.
-    #[must_use]
     pub fn to_vec(self) -> Vec<Write> {
         let owned = self.map(|(key, change)| {
             let change = match change {
@@ -156,7 +150,6 @@ impl<'a> Iterator for Writes<'a> {
 
 /// Returns the part header if the log entry holds part of a large revision. A part never shares its
 /// entry. O(1).
-#[must_use]
 pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
     Reader::new(entry.strip_prefix(&[PART])?).part().ok()
 }

@@ -181,30 +181,25 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    #[must_use]
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader::from(bytes, 0)
     }
 
     /// Starts reading at offset `at`.
-    #[must_use]
     pub fn from(bytes: &'a [u8], at: usize) -> Reader<'a> {
         Reader { bytes, at }
     }
 
     /// The offset of the next field.
-    #[must_use]
     pub fn at(&self) -> usize {
         self.at
     }
 
-    #[must_use]
     pub fn is_at_end(&self) -> bool {
         self.at == self.bytes.len()
     }
 
     /// An error at the current offset.
-    #[must_use]
     pub fn malformed(&self) -> Malformed {
         Malformed::At { offset_bytes: self.at }
     }

@@ -107,14 +107,12 @@ pub struct Configuration {
 
 impl Configuration {
     /// A single-member cluster, with only the member ID filled in.
-    #[must_use]
     pub fn single(id: u64) -> Configuration {
         let members = vec![pb::Member { id, ..Default::default() }];
         Configuration { members, ..Configuration::default() }
     }
 
     /// Whether the member IDs are non-zero, sorted and unique, and at least one member is a voter.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         let votes = |it: &pb::Member| !it.is_learner && !self.joining.contains(&it.id);
         self.members.iter().any(votes)
@@ -126,7 +124,6 @@ impl Configuration {
     ///
     /// A new member starts with a membership that has no directory IDs. Such a membership never
     /// supersedes one that has them, and is superseded by the same version with them.
-    #[must_use]
     pub fn replaces(&self, known: &Configuration) -> bool {
         match (self.birth != 0, known.birth != 0) {
             (false, true) => false,
@@ -144,7 +141,6 @@ pub const FOLLOWS: i32 = i32::MIN + 1;
 
 /// Whether alarms of this type may be raised and cleared only by the cluster itself, not by clients
 /// or backups.
-#[must_use]
 pub fn is_internal_alarm(kind: i32) -> bool {
     matches!(kind, FULL_DISK | FOLLOWS)
 }
@@ -203,7 +199,6 @@ pub struct Auth {
 impl Auth {
     /// A number that increases with every change. The revision alone does not: as in etcd, enabling
     /// auth leaves it unchanged.
-    #[must_use]
     pub fn version(&self) -> i128 {
         2 * i128::from(self.revision.max(1)) + i128::from(self.enabled)
     }
@@ -225,7 +220,6 @@ crate::variants! { Control {
 
 impl Record {
     /// The record's revision or stamp, if it has one.
-    #[must_use]
     pub fn at(&self) -> Option<Revision> {
         match self {
             Record::Write { revision, .. } => Some(*revision),
@@ -236,7 +230,6 @@ impl Record {
     }
 
     /// The revision that the record allocated, if any.
-    #[must_use]
     pub fn revision(&self) -> Option<Revision> {
         match self {
             Record::Write { revision, .. } => Some(*revision),

@@ -14,7 +14,6 @@ const ITEMS_MAX: usize = 8;
 
 impl Seen<'_> {
     /// The record's revision or stamp, if it has one.
-    #[must_use]
     pub fn at(&self) -> Option<Revision> {
         match self {
             Seen::Write { revision, .. } => Some(*revision),

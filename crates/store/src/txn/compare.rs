@@ -31,7 +31,6 @@ impl Verdict {
 
     /// The final result. An empty range is treated as one missing key, whose integer fields are 0
     /// and whose value fails every comparison.
-    #[must_use]
     pub fn holds(self, compare: &pb::Compare) -> bool {
         match self {
             Verdict::NoRows => row_holds(compare, None),
@@ -52,7 +51,6 @@ impl Verdicts {
     }
 
     /// Chooses the branches. Compares after a transaction's first failing one need no verdict.
-    #[must_use]
     pub fn choose(&self, txn: &pb::TxnRequest) -> Plan {
         let verdict = |compare: &pb::Compare| self.0.get(compare).copied().unwrap_or_default();
         super::choose(txn, &|compare| verdict(compare).holds(compare))

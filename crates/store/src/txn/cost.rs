@@ -11,14 +11,12 @@ const KEY_BYTES: u64 = 256;
 pub const LEASE_BYTES: u64 = 64;
 
 /// Quota cost of a put, in bytes.
-#[must_use]
 pub fn put(put: &pb::PutRequest) -> u64 {
     KEY_BYTES + put.key.len() as u64 + put.value.len() as u64
 }
 
 /// Quota cost of a transaction, in bytes: the sum of all puts, nested ones included, on its more
 /// expensive branch.
-#[must_use]
 pub fn txn(txn: &pb::TxnRequest) -> u64 {
     branch(&txn.success).max(branch(&txn.failure))
 }
@@ -54,7 +52,6 @@ const WEIGHTED_BYTES_MAX: usize = 16 << 20;
 const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
 /// The memory to reserve for a write request of this size until its response is sent.
-#[must_use]
 pub fn written(request_bytes: usize) -> usize {
     match request_bytes {
         ..=SHORT_BYTES => 0,
@@ -63,13 +60,11 @@ pub fn written(request_bytes: usize) -> usize {
 }
 
 /// Estimated memory for a put's response.
-#[must_use]
 pub fn put_answer(put: &pb::PutRequest) -> usize {
     if put.prev_kv { UNKNOWN_ROW_BYTES } else { 0 }
 }
 
 /// Estimated memory for a delete's response.
-#[must_use]
 pub fn delete_answer(delete: &pb::DeleteRangeRequest) -> usize {
     match delete.prev_kv {
         true if delete.range_end.is_empty() => UNKNOWN_ROW_BYTES,
@@ -79,7 +74,6 @@ pub fn delete_answer(delete: &pb::DeleteRangeRequest) -> usize {
 }
 
 /// Estimated memory for a transaction's response, assuming the branch with the larger one.
-#[must_use]
 pub fn txn_answer(txn: &pb::TxnRequest) -> usize {
     let answer = |op: &pb::RequestOp| match &op.request {
         Some(Request::RequestRange(range)) if range.count_only => 0,
@@ -96,7 +90,6 @@ pub fn txn_answer(txn: &pb::TxnRequest) -> usize {
 
 /// Whether a transaction is read-only, and so is not logged. As in etcd, a nested transaction
 /// counts as a write.
-#[must_use]
 pub fn only_reads(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.all(|op| matches!(op.request, Some(Request::RequestRange(_))))
@@ -107,7 +100,6 @@ pub fn only_reads(txn: &pb::TxnRequest) -> bool {
 ///
 /// etcd also serves a transaction without operations locally. Clients use those to check that they
 /// still hold a lock, and can get a stale result.
-#[must_use]
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
     ops.peek().is_some()

@@ -11,7 +11,6 @@ use crate::types::set::KeySet;
 /// Whether two operations on one branch could write the same key: two puts, or a put inside a
 /// deleted range. As in etcd, a range whose `range_end` is "\0" counts as empty here, and both
 /// branches of a nested transaction may write the same key.
-#[must_use]
 pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
     writes_of(&txn.success).is_none() || writes_of(&txn.failure).is_none()
 }

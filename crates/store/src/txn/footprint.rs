@@ -27,7 +27,6 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    #[must_use]
     pub fn of(txn: &pb::TxnRequest) -> Footprint {
         let mut footprint = Footprint::default();
         footprint.add(txn);
@@ -40,7 +39,6 @@ impl Footprint {
     ///
     /// O(log n) per range, but O(n) for a range at an old revision. Stops counting above
     /// [`Limits::txn_repeated_keys`].
-    #[must_use]
     pub fn repeated_keys(&self, store: &Store, owned: &[KeyRange], limits: &Limits) -> usize {
         let past = self.past.iter().map(|(range, at)| (range, Some(*at)));
         let is_read = |(index, _): &(usize, _)| self.deleted.binary_search(index).is_err();

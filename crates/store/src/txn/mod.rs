@@ -106,13 +106,11 @@ pub struct Plan {
 
 impl Plan {
     /// Whether the outermost transaction takes its success branch.
-    #[must_use]
     pub fn succeeded(&self) -> bool {
         self.path[0]
     }
 
     /// The operations that run, in execution order, with nested transactions flattened.
-    #[must_use]
     pub fn operations<'a>(&self, txn: &'a pb::TxnRequest) -> Vec<&'a Request> {
         let mut operations = Vec::new();
         for_each_operation(txn, &mut self.path.iter(), &mut |operation| {
@@ -466,19 +464,16 @@ fn read_by(request: &pb::RangeRequest) -> (KeyRange, Option<Revision>) {
 }
 
 /// Whether the response is sorted or filtered, rather than simply the first keys in the range.
-#[must_use]
 pub fn is_arranged(request: &pb::RangeRequest) -> bool {
     is_sorted(request) || is_filtered(request)
 }
 
 /// Whether the request asks for anything other than ascending key order.
-#[must_use]
 pub fn is_sorted(request: &pb::RangeRequest) -> bool {
     request.sort_order() == SortOrder::Descend || request.sort_target() != SortTarget::Key
 }
 
 /// Whether the request filters rows by revision.
-#[must_use]
 pub fn is_filtered(request: &pb::RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
@@ -490,7 +485,6 @@ pub fn is_filtered(request: &pb::RangeRequest) -> bool {
 ///
 /// A sorted request reads the whole range. etcd differs if there is a sort target but no order: it
 /// sorts only the first keys, so its limit does not return the first rows in sort order.
-#[must_use]
 pub fn read_max(request: &pb::RangeRequest) -> usize {
     match usize::try_from(request.limit) {
         // One extra row determines `more`.
@@ -499,7 +493,6 @@ pub fn read_max(request: &pb::RangeRequest) -> usize {
     }
 }
 
-#[must_use]
 pub fn passes(request: &pb::RangeRequest, create: Revision, modified: Revision) -> bool {
     let within =
         |at: Revision, min: i64, max: i64| (min == 0 || at.0 >= min) && (max == 0 || at.0 <= max);

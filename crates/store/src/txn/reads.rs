@@ -94,7 +94,6 @@ impl Budget {
 }
 
 impl TxnReads {
-    #[must_use]
     pub fn new(txn: pb::TxnRequest, footprint: Footprint, limits: Limits) -> TxnReads {
         let state = Gathered { compacted: Revision::NEVER, limits, ..Gathered::default() };
         let mut reads = TxnReads { txn: Arc::new(txn), footprint, state, ..TxnReads::default() };
@@ -198,13 +197,11 @@ impl TxnReads {
     }
 
     /// Whether the current shard must be visited again in a later turn.
-    #[must_use]
     pub fn has_unlisted(&self) -> bool {
         !self.unlisted.is_empty()
     }
 
     /// The limit that the transaction exceeded, if any. The rows are then incomplete.
-    #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         if self.repeated_keys > self.state.limits.txn_repeated_keys {
             return Some(Refusal::ReadsTooMuch);
@@ -216,7 +213,6 @@ impl TxnReads {
     ///
     /// # Panics
     /// If the branches have not been chosen yet.
-    #[must_use]
     pub fn finish(self) -> (Arc<pb::TxnRequest>, Plan, Gathered) {
         let TxnReads { txn, plan, reads, mut state, .. } = self;
         let (mut counts, mut written) = (Vec::new(), KeySet::default());

@@ -25,7 +25,6 @@ pub struct Selection<'r, 'a> {
 
 impl<'r, 'a> Selection<'r, 'a> {
     /// Creates an empty selection. It may stop early once its rows exceed `bytes_max`.
-    #[must_use]
     pub fn new(request: &'r pb::RangeRequest, bytes_max: usize) -> Selection<'r, 'a> {
         let limit = usize::try_from(request.limit).unwrap_or(0);
         let most = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
@@ -58,7 +57,6 @@ impl<'r, 'a> Selection<'r, 'a> {
     }
 
     /// The rows to carry over to a later selection: those of the response, plus one.
-    #[must_use]
     pub fn into_rows(mut self) -> Vec<VersionRef<'a>> {
         if self.replaces {
             self.cut();
@@ -67,7 +65,6 @@ impl<'r, 'a> Selection<'r, 'a> {
     }
 
     /// The response rows as the client sees them, and whether the limit cut any off.
-    #[must_use]
     pub fn into_answer(mut self) -> (Vec<VersionRef<'a>>, bool) {
         if is_sorted(self.request) {
             sort(self.request, &mut self.rows, |row| *row);
@@ -83,18 +80,15 @@ impl<'r, 'a> Selection<'r, 'a> {
 }
 
 /// Memory needed for a response row.
-#[must_use]
 pub fn row_bytes(row: &VersionRef<'_>) -> usize {
     ROW_BYTES + row.key.len() + row.value.len()
 }
 
 /// Strips the value if the request is `keys_only`.
-#[must_use]
 pub fn shown<'a>(request: &pb::RangeRequest, row: VersionRef<'a>) -> VersionRef<'a> {
     if request.keys_only { VersionRef { value: b"", ..row } } else { row }
 }
 
-#[must_use]
 pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
     VersionRef {
         key: &kv.key,
@@ -116,19 +110,16 @@ pub struct RowOrder {
 }
 
 impl RowOrder {
-    #[must_use]
     pub fn of(request: &pb::RangeRequest) -> RowOrder {
         let descends = request.sort_order() == SortOrder::Descend;
         RowOrder { target: request.sort_target(), descends }
     }
 
-    #[must_use]
     pub fn needs_values(self) -> bool {
         self.target == SortTarget::Value
     }
 
     /// A total order: only rows with the same key are equal.
-    #[must_use]
     pub fn compare(self, a: &VersionRef<'_>, b: &VersionRef<'_>) -> Ordering {
         let ascending = match self.target {
             SortTarget::Key => a.key.cmp(b.key),

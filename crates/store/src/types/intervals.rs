@@ -33,7 +33,6 @@ impl<V> Default for Intervals<V> {
 }
 
 impl<V: Default> Intervals<V> {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.root == NONE
     }

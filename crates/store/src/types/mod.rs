@@ -20,12 +20,10 @@ impl Revision {
     pub const FIRST: Revision = Revision(1);
     pub const MAX: Revision = Revision(i64::MAX);
 
-    #[must_use]
     pub fn next(self) -> Revision {
         Revision(self.0 + 1)
     }
 
-    #[must_use]
     pub fn prev(self) -> Revision {
         Revision(self.0 - 1)
     }
@@ -51,7 +49,6 @@ impl LeaseId {
     pub const NONE: LeaseId = LeaseId(0);
 
     /// Whether this is not [`LeaseId::NONE`].
-    #[must_use]
     pub fn is_some(self) -> bool {
         self.0 != 0
     }
@@ -76,12 +73,10 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    #[must_use]
     pub fn all() -> KeyRange {
         KeyRange { start: Vec::new(), end: None }
     }
 
-    #[must_use]
     pub fn single(key: &[u8]) -> KeyRange {
         let mut end = Vec::with_capacity(key.len() + 1);
         end.extend_from_slice(key);
@@ -91,7 +86,6 @@ impl KeyRange {
 
     /// Converts an etcd request's range. An empty `range_end` means the single key, and `\0` means
     /// all keys from `key` on. An inverted range is valid and empty.
-    #[must_use]
     pub fn from_request(key: &[u8], range_end: &[u8]) -> KeyRange {
         match range_end {
             [] => KeyRange::single(key),
@@ -103,7 +97,6 @@ impl KeyRange {
     }
 
     /// Returns the key if this is a single-key range.
-    #[must_use]
     pub fn as_single(&self) -> Option<&[u8]> {
         match &self.end {
             Some(end)
@@ -117,17 +110,14 @@ impl KeyRange {
         }
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_slice() && self.end.as_ref().is_none_or(|end| key < end.as_slice())
     }
 
-    #[must_use]
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         !self.is_empty()
             && !other.is_empty()
@@ -136,7 +126,6 @@ impl KeyRange {
     }
 
     /// Whether `other` is a subset of this range.
-    #[must_use]
     pub fn covers(&self, other: &KeyRange) -> bool {
         other.is_empty()
             || (self.start <= other.start
@@ -148,7 +137,6 @@ impl KeyRange {
     }
 
     /// Returns `None` if the intersection is empty.
-    #[must_use]
     pub fn intersect(&self, other: &KeyRange) -> Option<KeyRange> {
         let start = self.start.clone().max(other.start.clone());
         let end = match (&self.end, &other.end) {
@@ -161,7 +149,6 @@ impl KeyRange {
 }
 
 /// The `range_end` that selects all keys starting with `prefix`.
-#[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
     let Some(last) = kept else { return vec![0] };

@@ -44,7 +44,6 @@ impl KeySet {
     }
 
     /// The parts of `range` that are not in the set, in ascending order. O(log ranges + parts).
-    #[must_use]
     pub fn outside(&self, range: &KeyRange) -> Vec<KeyRange> {
         let before = self.0.range(..=range.start.clone()).next_back();
         let first = before.map_or(&range.start, |(start, _)| start);
@@ -65,7 +64,6 @@ impl KeySet {
     }
 
     /// Whether any key of `range` is in the set. O(log ranges).
-    #[must_use]
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         let next = self.0.range(range.start.clone()..).next();
         !range.is_empty()
@@ -73,7 +71,6 @@ impl KeySet {
     }
 
     /// O(log ranges).
-    #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
         let mut before = self.0.range::<[u8], _>(up_to_key);

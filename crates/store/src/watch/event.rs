@@ -31,7 +31,6 @@ pub struct Event {
 
 impl Event {
     /// A put. `before` is the live version that it replaced, if any watcher needs it.
-    #[must_use]
     pub fn put(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
         // As in etcd, there is no `prev_kv` if a transaction deletes a key and puts it again.
         let before = before.filter(|_| version.create < version.modified);
@@ -39,7 +38,6 @@ impl Event {
     }
 
     /// A deletion. `before` is the key's last live version, if any watcher needs it.
-    #[must_use]
     pub fn delete(
         key: &[u8],
         revision: Revision,
@@ -61,13 +59,11 @@ impl Event {
 
     /// Stands in for a large revision's events, which watchers read from the history (R16). It
     /// sorts after all of them and is never sent to a client.
-    #[must_use]
     pub fn placeholder(revision: Revision) -> Event {
         let (sub, body) = (u32::MAX, Bytes::new());
         Event { revision, sub, delete: false, lacks_previous: false, body, plain_bytes: 0 }
     }
 
-    #[must_use]
     pub fn is_placeholder(&self) -> bool {
         self.sub == u32::MAX
     }
@@ -95,25 +91,21 @@ impl Event {
         }
     }
 
-    #[must_use]
     pub fn position(&self) -> Position {
         (self.revision, self.sub)
     }
 
     /// Approximate memory usage.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.body.len() + size_of::<Event>()
     }
 
     /// Whether the event has a `prev_kv`.
-    #[must_use]
     pub fn has_previous(&self) -> bool {
         self.body.len() > self.plain_bytes as usize
     }
 
     /// The event's encoded length as a `WatchResponse` field.
-    #[must_use]
     pub fn field_len(&self, previous: bool) -> usize {
         field_len(self.part(previous).len())
     }

@@ -175,7 +175,6 @@ pub struct Hub {
 }
 
 impl Hub {
-    #[must_use]
     pub fn new(core: CoreId, config: HubConfig) -> Hub {
         let memory = ResponseMemory::default();
         Hub {
@@ -242,7 +241,6 @@ impl Hub {
     }
 
     /// O(watchers).
-    #[must_use]
     pub fn counts(&self) -> Counts {
         Counts {
             streams: self.streams.len(),
@@ -253,7 +251,6 @@ impl Hub {
     }
 
     /// Total events sent, counted once per recipient watcher.
-    #[must_use]
     pub fn sent_events(&self) -> u64 {
         self.sent_events
     }
@@ -364,7 +361,6 @@ impl Hub {
     }
 
     /// Whether this stream has requests deferred by backpressure.
-    #[must_use]
     pub fn has_later(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|stream| !stream.later.is_empty())
     }
@@ -407,7 +403,6 @@ impl Hub {
     }
 
     /// The auth revision at which the stream's client last authenticated.
-    #[must_use]
     pub fn identified_at(&self, id: StreamId) -> Option<u64> {
         self.streams.get(&id)?.by.as_ref().map(|by| by.revision)
     }

@@ -28,7 +28,6 @@ pub struct Registry {
 }
 
 impl Registry {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }

@@ -39,7 +39,6 @@ impl FileLock {
         lock(file.as_raw_fd(), libc::LOCK_NB).map(|()| FileLock(file))
     }
 
-    #[must_use]
     pub fn file(&self) -> &File {
         &self.0
     }
@@ -82,7 +81,6 @@ impl Directory {
         }
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

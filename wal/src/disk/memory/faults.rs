@@ -35,7 +35,6 @@ impl Fault {
     ];
 
     /// Whether the disk reports the fault. Only silent faults are allowed to lose data.
-    #[must_use]
     pub fn is_told(self) -> bool {
         !matches!(self, Fault::Lost | Fault::Misdirected | Fault::Flipped)
     }

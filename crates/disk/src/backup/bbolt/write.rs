@@ -35,7 +35,6 @@ impl Layout {
     }
 
     /// The size of the file, a multiple of 4096.
-    #[must_use]
     pub fn len_bytes(self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
@@ -144,7 +143,6 @@ impl Tree<'_, '_> {
     }
 
     /// Returns whether this is the measuring pass, in which only the length of a value matters.
-    #[must_use]
     pub fn is_measured(&self) -> bool {
         self.writer.out.is_none()
     }

@@ -50,7 +50,6 @@ impl CheckpointBuild {
         build::image(sink, self.base.as_deref(), &layers, self.compacted)
     }
 
-    #[must_use]
     pub fn manifest(
         &self,
         number: u64,

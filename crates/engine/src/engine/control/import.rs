@@ -100,7 +100,6 @@ impl Coordinator {
 
 impl Engine {
     /// Whether this cluster is a standby, according to this core's control state.
-    #[must_use]
     pub fn follows(&self) -> bool {
         self.core.control.alarms.follows()
     }

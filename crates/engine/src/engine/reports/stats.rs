@@ -48,7 +48,6 @@ pub struct CoreStats {
 }
 
 impl Engine {
-    #[must_use]
     pub fn stats(&self) -> CoreStats {
         let coordinator = self.coordinator.as_deref();
         let empty_bytes = coordinator.map_or(0, |_| EMPTY_BYTES);

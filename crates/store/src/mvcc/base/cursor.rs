@@ -131,26 +131,22 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> KeyRef<'a> {
-    #[must_use]
     pub fn key(&self) -> &'a [u8] {
         self.view.key(self.number)
     }
 
     /// The number of versions.
-    #[must_use]
     pub fn len(&self) -> usize {
         let own = self.view.versions_of(self.number).len();
         own + self.earlier().map(|block| self.base.blocks[block].versions as usize).sum::<usize>()
     }
 
     /// Always false: every key of the base has a version.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         false
     }
 
     /// The version at `index`, counting from the oldest.
-    #[must_use]
     pub fn get(&self, index: usize) -> Option<VersionRef<'a>> {
         let mut index = index;
         for block in self.earlier() {
@@ -180,13 +176,11 @@ impl<'a> KeyRef<'a> {
     }
 
     /// The latest version; it may be a tombstone.
-    #[must_use]
     pub fn newest(&self) -> Option<VersionRef<'a>> {
         self.view.newest(self.number)
     }
 
     /// The latest version at or before `at`; it may be a tombstone.
-    #[must_use]
     pub fn at(&self, at: Revision) -> Option<VersionRef<'a>> {
         self.view.at(self.number, at).or_else(|| {
             let views = self.earlier().rev().filter_map(|block| self.base.view(block).ok());

@@ -129,7 +129,6 @@ impl<'a> History<'a> {
     }
 
     /// Returns the iterator's state, for [`Base::resume`].
-    #[must_use]
     pub fn pause(self) -> HistoryMerge {
         self.merge
     }
@@ -227,7 +226,6 @@ pub struct ReadAhead<'a> {
 
 impl<'a> ReadAhead<'a> {
     /// Starts at the oldest version.
-    #[must_use]
     pub fn new(base: &'a Base) -> ReadAhead<'a> {
         let all = || base.history(&[KeyRange::all()], Revision::ZERO, base.at());
         let prefetched = VecDeque::new();

@@ -41,7 +41,6 @@ pub struct BlockRef {
 
 impl BlockRef {
     /// The block's byte range in its file.
-    #[must_use]
     pub fn part(&self) -> Range<usize> {
         let start = self.offset as usize;
         start..start + self.len as usize

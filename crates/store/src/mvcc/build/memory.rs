@@ -13,7 +13,6 @@ pub struct Memory {
 }
 
 impl Memory {
-    #[must_use]
     pub fn new(file: u64) -> Memory {
         Memory { file, bytes: Vec::new() }
     }

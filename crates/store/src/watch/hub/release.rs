@@ -74,7 +74,6 @@ impl Hub {
     }
 
     /// The lowest watermark at which the hub has something to send.
-    #[must_use]
     pub fn awaits(&self) -> Option<Revision> {
         let event = self.pending.first_key_value().map(|(at, _)| at.0);
         let progress = self.progress_at.filter(|at| *at > self.w && !self.asking.is_empty());
