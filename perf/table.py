@@ -90,7 +90,7 @@ def table():
         line("Linearizable reads/s, 1,000 clients", three.pair("range, 1,000 in flight: a second"), best=max),
         line("Put latency, one client, median", three.pair("put, 1 client: p50"), "ms"),
         line("Write outage, leader process killed", three.pair("kill -9 of the leader"), "ms"),
-        line("Write outage, leader frozen (like a lost machine)", three.pair("frozen leader"), "ms"),
+        line("Write outage, leader frozen like a lost machine (1 s client timeout)", three.pair("frozen leader"), "ms"),
         line("Write outage, leader shut down gracefully", three.pair("orderly stop of the leader"), "ms"),
     ]
     cpus = one.find(r"(?m)^- (\d+ × [^,]+)").replace(" × ", " CPUs, ")
