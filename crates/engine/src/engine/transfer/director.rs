@@ -103,7 +103,7 @@ impl LeaderTransfer {
         }
         let reason = match to {
             Some(_) => "it was asked to transfer leadership",
-            None => "it is stopping or being removed",
+            None => "it is stopping, being removed or out of disk space",
         };
         core.give_up_lead(successor.map(|(member, _)| member), reason, fx);
         self.progress = None;
