@@ -92,11 +92,11 @@ fn a_dump_reports_corruption_and_prints_the_rest() {
 
     let (code, text) = dump(&server, &[]);
     assert_eq!(code, Some(15), "{text}");
-    assert_has(&text, "identity: cannot go on here: ");
-    assert_has(&text, "its identity is damaged");
+    assert_has(&text, "identity: cannot continue: ");
+    assert_has(&text, "its identity is corrupt");
     assert_has(&text, r#"put "key-9""#);
     assert!(!text.contains(r#"put "key-10""#), "{text}");
-    assert_has(&text, "log 0: cannot go on here: log 0: 00000-000000000001.wal: corrupt at byte ");
+    assert_has(&text, "log 0: cannot continue: log 0: 00000-000000000001.wal: corrupt at byte ");
 }
 
 #[test]

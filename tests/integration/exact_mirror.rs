@@ -117,7 +117,7 @@ fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
     // Now they differ.
     let output = coredctl().args(mirror).output().expect("it runs");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(error.contains("it is no copy"), "{error}");
+    assert!(error.contains("it is not a copy"), "{error}");
 }
 
 fn flags(command: &mut Command, backup: &Path, place: &Place) {

@@ -210,7 +210,7 @@ fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
         assert!(Instant::now() < deadline, "no alarm");
         std::thread::sleep(Duration::from_millis(5));
     }
-    assert!(server.process.output.wait_for("found a damaged checkpoint", 0));
+    assert!(server.process.output.wait_for("found a corrupt checkpoint", 0));
     let put = |server: &Server, key: &str| {
         server.call("/v3/kv/put", &json!({"key": b64(key), "value": b64("new")}))
     };

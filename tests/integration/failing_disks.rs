@@ -65,7 +65,7 @@ fn check_stalled_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
     // The member is alive and reports the problem.
     let (status, text) = page(cluster, 0, "/readyz");
     assert!(
-        status == 503 && text.starts_with("[-]disk_write failed: a write to the disk"),
+        status == 503 && text.starts_with("[-]disk_write failed: a disk write"),
         "{text}"
     );
     assert_eq!(page(cluster, 0, "/health").0, 503);
@@ -90,8 +90,8 @@ fn check_stalled_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
     assert!(longest < PAUSE_MAX, "{longest:?}");
     end();
     let output = &cluster.members[0].process.output;
-    assert!(output.wait_for("the disk works again", 0));
-    assert_eq!(output.text().matches("the disk hangs").count(), 1);
+    assert!(output.wait_for("the disk has recovered", 0));
+    assert_eq!(output.text().matches("the disk has stalled").count(), 1);
     writers.wait_for(200);
     cluster.leader(&[0, 1, 2]);
     cluster.wait_equal();
@@ -140,7 +140,7 @@ fn writes_continue_while_a_followers_disk_is_stalled_or_slow() {
     writers.wait_for(200);
     assert_eq!(page(&cluster, 1, "/readyz").0, 200);
     disk.set(Health::Slow);
-    assert!(cluster.members[0].process.output.wait_for("the disk works again", 0));
+    assert!(cluster.members[0].process.output.wait_for("the disk has recovered", 0));
     writers.wait_for(500);
     let (longest, failed) = writers.measured();
     println!("a follower's disk stalls, then is slow: {longest:?} without a write");

@@ -189,7 +189,7 @@ fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
     put_until_full(&server, "a", &known);
     assert!(known.lock().unwrap().len() > 1_000, "a few hundred MiB fit");
     assert!(is_raised(&server));
-    assert!(server.process.output.wait_for("the disk is full; gave the reserve back", 0));
+    assert!(server.process.output.wait_for("the disk is full; released the reserve", 0));
     assert_all_there(&server, &known);
     kill_and_start(&mut server);
     assert_all_there(&server, &known);

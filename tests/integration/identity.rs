@@ -90,7 +90,7 @@ fn a_member_without_its_disk_does_not_vote() {
     cluster.start_again(lost);
     assert!(cluster.members[lost].process.output.wait_for("starting a cored member", 0));
     cluster.start_again(behind);
-    expect_lost(&mut cluster, lost, "another data directory");
+    expect_lost(&mut cluster, lost, "a data directory other than");
     cluster.start_again(leader);
     for at in [behind, leader] {
         cluster.wait_ready(at);
@@ -236,7 +236,7 @@ fn a_new_cluster_is_not_forced_while_the_old_one_runs() {
         command.arg("--force-new-cluster");
     });
     let (status, log) = cluster.members[0].process.end();
-    assert!(status.code() == Some(1) && log.contains("of the same cluster answers"), "{log}");
+    assert!(status.code() == Some(1) && log.contains("of the same cluster is running"), "{log}");
     cluster.start_again(0);
     cluster.wait_ready(0);
     assert_eq!(cluster.member_ids(1).len(), 3);

@@ -137,12 +137,12 @@ fn the_log_shows_who_leads_and_why() {
         cluster.call(leader, "/v3/maintenance/transfer-leadership", &json!({ "targetID": id }));
     assert_eq!(status, 200, "{answer}");
     let lost = "a member no longer leads";
-    says(&cluster, leader, from[leader], lost, &[&names[leader], "asked to pass the lead on"]);
+    says(&cluster, leader, from[leader], lost, &[&names[leader], "asked to transfer leadership"]);
     says(
         &cluster,
         next,
         from[next],
-        "this member stands for election",
+        "starting an election",
         &["term", "no longer leads: "],
     );
     for at in [0, 1, 2] {
@@ -157,7 +157,7 @@ fn the_log_shows_who_leads_and_why() {
     }
     // One of the two may have seen the other campaign before it noticed the exit itself.
     let tells = |at: usize| {
-        cluster.members[at].process.output.text()[from[at]..].contains("its process has ended")
+        cluster.members[at].process.output.text()[from[at]..].contains("its process has exited")
     };
     assert!(tells(leader) || tells(last), "no member logged the reason");
     cluster.leader(&[leader, last]);
@@ -172,7 +172,7 @@ fn the_log_shows_who_leads_and_why() {
         cluster.call(leader, "/v3/cluster/member/promote", &json!({ "ID": number })).0 == 200
     });
     says(&cluster, last, from, "a learner was promoted", &["m3 ("]);
-    says(&cluster, last, from, "and votes", &["m3 ("]);
+    says(&cluster, last, from, "is now a voter", &["m3 ("]);
     let (status, answer) =
         cluster.call(leader, "/v3/cluster/member/remove", &json!({ "ID": number }));
     assert_eq!(status, 200, "{answer}");

@@ -251,7 +251,7 @@ fn a_signal_interrupts_a_startup_that_waits_for_the_disk() {
         assert!(waits, "{}", process.output.text());
         process.signal(signal);
         let (status, text) = process.end();
-        assert!(status.success() && text.contains("during the start"), "{status}:\n{text}");
+        assert!(status.success() && text.contains("during startup"), "{status}:\n{text}");
     }
     drop(held);
     server.start_again();

@@ -153,7 +153,7 @@ fn changed_certificates_are_reloaded_under_load() {
         fs::write(&own.cert_file, "no certificate").expect("written");
         more_rounds();
         assert_eq!(shown(), old, "the old certificate must stay");
-        let complaint = "cannot use the changed certificates; the old ones stay";
+        let complaint = "cannot use the changed certificates; keeping the old ones";
         assert!(server.process.output.wait_for(complaint, 0));
         fs::write(&own.cert_file, good).expect("written");
         authority.issue("server");

@@ -291,7 +291,7 @@ fn members_that_etcdutl_restored_form_a_cluster_if_they_have_the_same_state() {
     };
     let members = [start(0, 1000), start(1, 1000)];
     members.iter().for_each(|member| wait(member, READY));
-    wait(&start(2, 2000), "not of the same cluster");
+    wait(&start(2, 2000), "belong to different clusters");
     let third = start(2, 1000);
     wait(&third, READY);
 

@@ -246,7 +246,7 @@ fn a_missing_or_truncated_block_file_fails_on_open() {
     let (disk, _) = Disk::with(5_000);
     let whole = fs::read(disk.file(BLOCKS_1)).expect("readable");
     disk.change(BLOCKS_1, |bytes| bytes.truncate(bytes.len() / 2));
-    disk.assert_open_fails(19, &[MANIFEST_1, "of file 1: it ends behind the end of the file"]);
+    disk.assert_open_fails(19, &[MANIFEST_1, "of file 1: it extends past the end of the file"]);
     fs::write(disk.file(BLOCKS_1), []).expect("written");
     disk.assert_open_fails(19, &[MANIFEST_1]);
     fs::remove_file(disk.file(BLOCKS_1)).expect("removed");
