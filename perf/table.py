@@ -102,10 +102,10 @@ def table():
 
 
 def measure(given):
-    common = ["--etcd-dir", given.etcd_dir.resolve(), "--rounds", given.rounds, "--seconds", given.seconds]
+    common = ["--etcd-dir", given.etcd_dir.absolute(), "--rounds", given.rounds, "--seconds", given.seconds]
     for flag in ("cored", "loadgen"):
         if getattr(given, flag):
-            common += [f"--{flag}", getattr(given, flag).resolve()]
+            common += [f"--{flag}", getattr(given, flag).absolute()]
     # Reports quote their command line, so keep paths inside the repository relative.
     common = [str(word).removeprefix(f"{ROOT}/") for word in common]
     subprocess.run(["perf/compare.sh", *common, "--keys", given.keys], cwd=ROOT, check=True)
