@@ -104,7 +104,7 @@ timed_start() { # row directory: time from the start of the process, with empty 
   local numbers drop=()
   [ ! -w /proc/sys/vm/drop_caches ] || drop=(--drop-caches)
   rm -f "$DIR/first" && mkfifo "$DIR/first"
-  start cored "$2" "$ROOT/perf/measure.py" start --port "${CLIENT_PORTS[cored]}" --tell "$DIR/first" "${drop[@]}" --
+  start cored "$2" "$ROOT/perf/measure.py" start --port "${CLIENT_PORTS[cored]}" --result-pipe "$DIR/first" "${drop[@]}" --
   read -r numbers < "$DIR/first"
   # shellcheck disable=SC2086 # several words are meant
   note "$1" cored $numbers "caches_dropped=${#drop[@]}" "log_mib=${LOG_MIB:-0}"

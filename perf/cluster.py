@@ -1,26 +1,23 @@
 #!/usr/bin/env python3
-"""Three members of etcd and three of cored on one machine and disk, under the same loads in turn.
+"""Compares three-member clusters of etcd and cored on one machine and disk, alternating between them under the same loads.
 
 Usage: perf/cluster.py --etcd-dir DIR [--cored PATH] [--loadgen PATH] [--rounds N] [--seconds N] [--kills N] [--report FILE]
 
-- puts by 1,000 clients and by one, linearizable ranges through all members: CPU of all three members by operation, rate
+- puts from 1,000 clients and from one, and linearizable ranges across all members: total CPU per operation, throughput
   and latency;
 - the longest gap between acknowledged puts of four writers with a one-second deadline, when the leader is killed, shut down
   or frozen. A frozen leader (SIGSTOP) closes no connections, so to its peers it looks like a lost machine;
-- the CPU that a cluster uses when nobody asks it anything.
+- the CPU usage of an idle cluster.
 
-Ratios are taken within a round, where all rows follow each other within seconds, and then the median.
+Ratios are computed within a round, whose rows follow each other within seconds. The report shows their medians.
 """
 
 import argparse
-import base64
 import http.client
 import json
 import os
-import random
 import shutil
 import signal
-import socket
 import statistics
 import subprocess
 import sys
@@ -28,84 +25,19 @@ import tempfile
 import threading
 import time
 
-from measure import status_mib
+from measure import process_seconds, status_mib
 from report import commit
 
-ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-MEMBERS = 3
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../tests"))
+from harness import MEMBERS, ROOT, Cluster, b64
+
 WRITERS = 4
 IDLE_S = 5
 
 
-def free_ports(count):
-    """Below the ports that the kernel gives to outgoing connections."""
-    sockets = []
-    while len(sockets) < count:
-        try:
-            sockets.append(socket.create_server(("127.0.0.1", random.randrange(10000, 30000))))
-        except OSError:
-            pass
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
-
-
-def call(port, path, body, timeout=1):
-    """The answer of the JSON gateway, or None."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout)
-    try:
-        connection.request("POST", path, json.dumps(body), {"content-type": "application/json"})
-        answer = connection.getresponse()
-        return json.loads(answer.read()) if answer.status == 200 else None
-    except (OSError, http.client.HTTPException, ValueError):
-        return None
-    finally:
-        connection.close()
-
-
-def cpu_s(process):
-    with open(f"/proc/{process.pid}/stat") as file:
-        fields = file.read().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-class Cluster:
-    def __init__(self, name, program, **more):
-        self.name, self.program, self.more = name, program, more
-        self.clients, self.peers = free_ports(MEMBERS), free_ports(MEMBERS)
-        self.processes = [self.start(at) for at in range(MEMBERS)]
-        self.leader()
-
-    def command(self, at):
-        return [self.program]
-
-    def start(self, at):
-        client, peer = (f"http://127.0.0.1:{ports[at]}" for ports in (self.clients, self.peers))
-        members = ",".join(f"m{other}=http://127.0.0.1:{port}" for other, port in enumerate(self.peers))
-        flags = {
-            "name": f"m{at}", "data-dir": f"{self.name}-{at}.data", "listen-client-urls": client,
-            "advertise-client-urls": client, "listen-peer-urls": peer, "initial-advertise-peer-urls": peer,
-            "initial-cluster": members, "quota-backend-bytes": 8 << 30, "log-level": "warn", **self.more,
-        }
-        with open(f"{self.name}-{at}.log", "a") as log:
-            command = self.command(at) + [f"--{flag}={value}" for flag, value in flags.items()]
-            return subprocess.Popen(command, stdout=log, stderr=log)
-
-    def leader(self):
-        """Waits until all members name the same leader."""
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline:
-            said = [call(port, "/v3/maintenance/status", {}) for port in self.clients]
-            if all(said) and len({one.get("leader") for one in said}) == 1 and said[0].get("leader"):
-                own = [one["header"]["member_id"] for one in said]
-                if said[0]["leader"] in own:
-                    return own.index(said[0]["leader"])
-            time.sleep(0.02)
-        sys.exit(f"{self.name} has no leader:\n" + open(f"{self.name}-0.log").read()[-2000:])
-
+class MeasuredCluster(Cluster):
     def cpu_s(self):
-        return sum(map(cpu_s, self.processes))
+        return sum(process_seconds(process.pid) for process in self.processes)
 
     def load(self, loadgen, kind, ports, *flags):
         urls = ",".join(f"127.0.0.1:{port}" for port in ports)
@@ -118,23 +50,23 @@ class Cluster:
         return {"cpu": result["cpu"]["server_us_per_op"], "rate": row["per_s"], "p50": row["response_ms"]["p50"],
                 "p99": row["response_ms"]["p99"]}
 
-    def without(self, how):
-        """Signals the leader under write load, restarts it, and returns the longest time without a put in ms."""
-        leader, stops, acknowledged = self.leader(), threading.Event(), []
+    def failover_ms(self, signal_number):
+        """Signals the leader under write load, restarts it, and returns the longest gap between acknowledged puts."""
+        leader, stopped, acknowledged = self.leader(), threading.Event(), []
 
         def write(number):
-            port, body = number, {"key": base64.b64encode(b"w%d" % number).decode(), "value": "eA=="}
+            port, body = number, {"key": b64(f"w{number}"), "value": "eA=="}
             connection = None
-            while not stops.is_set():
+            while not stopped.is_set():
                 try:
                     if connection is None:
                         address = ("127.0.0.1", self.clients[port % MEMBERS])
                         connection = http.client.HTTPConnection(*address, timeout=1)
                     connection.request("POST", "/v3/kv/put", json.dumps(body))
-                    answer = connection.getresponse()
-                    answer.read()
-                    if answer.status != 200:
-                        raise OSError(answer.status)
+                    response = connection.getresponse()
+                    response.read()
+                    if response.status != 200:
+                        raise OSError(response.status)
                     acknowledged.append(time.monotonic())
                 except (OSError, http.client.HTTPException):
                     connection, port = None, port + 1
@@ -143,26 +75,21 @@ class Cluster:
         for writer in writers:
             writer.start()
         time.sleep(1)
-        begun = time.monotonic()
-        self.processes[leader].send_signal(how)
-        time.sleep(5 if how == signal.SIGSTOP else 3)
-        stops.set()
+        started = time.monotonic()
+        self.processes[leader].send_signal(signal_number)
+        time.sleep(5 if signal_number == signal.SIGSTOP else 3)
+        stopped.set()
         ended = time.monotonic()
         for writer in writers:
             writer.join()
-        if how == signal.SIGSTOP:
+        if signal_number == signal.SIGSTOP:
             self.processes[leader].kill()
         self.processes[leader].wait()
         self.processes[leader] = self.start(leader)
         self.leader()
         # With the end of the window, so that an outage that outlasts it is not overlooked.
-        times = sorted(at for at in [*acknowledged, ended] if at > begun - 0.1)
+        times = sorted(at for at in [*acknowledged, ended] if at > started - 0.1)
         return 1000 * max(after - before for before, after in zip(times, times[1:]))
-
-    def kill(self):
-        for process in self.processes:
-            process.kill()
-            process.wait()
 
 
 def main():
@@ -174,29 +101,29 @@ def main():
     parser.add_argument("--seconds", type=int, default=5)
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--report", default=f"{ROOT}/perf/reports/{time.strftime('%Y-%m-%d-%H%M')}-cluster.md")
-    given = parser.parse_args()
-    loadgen, report = os.path.abspath(given.loadgen), os.path.abspath(given.report)
-    programs = {"etcd": os.path.abspath(f"{given.etcd_dir}/etcd"), "cored": os.path.abspath(given.cored)}
+    options = parser.parse_args()
+    loadgen, report = os.path.abspath(options.loadgen), os.path.abspath(options.report)
+    binaries = {"etcd": os.path.abspath(f"{options.etcd_dir}/etcd"), "cored": os.path.abspath(options.cored)}
     os.makedirs(f"{ROOT}/target/perf", exist_ok=True)
-    folder = tempfile.mkdtemp(prefix="cluster.", dir=f"{ROOT}/target/perf")
-    os.chdir(folder)
+    directory = tempfile.mkdtemp(prefix="cluster.", dir=f"{ROOT}/target/perf")
+    os.chdir(directory)
     clusters = []
     try:
-        for name, program in programs.items():
-            clusters.append(Cluster(name, program))
-        measured = measure(clusters, loadgen, given)
+        for name, binary in binaries.items():
+            clusters.append(MeasuredCluster(name, binary))
+        measured = measure(clusters, loadgen, options)
     finally:
         for cluster in clusters:
             cluster.kill()
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     with open(report, "w") as file:
-        file.write(text(measured, given))
+        file.write(text(measured, options))
     print(f"written: {report}")
 
 
-def measure(clusters, loadgen, given):
-    """Each row's figures, one a round."""
-    window = ["--duration", f"{given.seconds}s", "--warmup", "1s"]
+def measure(clusters, loadgen, options):
+    """The results of each row, one value per round."""
+    window = ["--duration", f"{options.seconds}s", "--warmup", "1s"]
     many = ["--clients", "1000", "--conns", "99", *window]
     measured = {}
 
@@ -205,8 +132,8 @@ def measure(clusters, loadgen, given):
         for name, figure in figures.items():
             measured.setdefault((cluster.name, row, name), []).append(figure)
 
-    for number in range(given.rounds):
-        print(f"-- round {number + 1} of {given.rounds}", flush=True)
+    for number in range(options.rounds):
+        print(f"-- round {number + 1} of {options.rounds}", flush=True)
         order = clusters if number % 2 else clusters[::-1]
         for cluster in order:
             note(cluster, "put", cluster.load(loadgen, "put", cluster.clients, *many))
@@ -221,22 +148,22 @@ def measure(clusters, loadgen, given):
             before = cluster.cpu_s()
             time.sleep(IDLE_S)
             note(cluster, "idle", {"percent": 100 * (cluster.cpu_s() - before) / IDLE_S / MEMBERS})
-    for number in range(given.kills):
+    for number in range(options.kills):
         for cluster in clusters if number % 2 else clusters[::-1]:
-            note(cluster, "kill", {"ms": cluster.without(signal.SIGKILL)})
-            note(cluster, "stop", {"ms": cluster.without(signal.SIGTERM)})
-            note(cluster, "freeze", {"ms": cluster.without(signal.SIGSTOP)})
+            note(cluster, "kill", {"ms": cluster.failover_ms(signal.SIGKILL)})
+            note(cluster, "stop", {"ms": cluster.failover_ms(signal.SIGTERM)})
+            note(cluster, "freeze", {"ms": cluster.failover_ms(signal.SIGSTOP)})
     return measured
 
 
-def text(measured, given):
-    middle = statistics.median
+def text(measured, options):
+    median = statistics.median
 
     def ratio(row, name):
-        return middle(a / b for a, b in zip(measured["cored", row, name], measured["etcd", row, name]))
+        return median(a / b for a, b in zip(measured["cored", row, name], measured["etcd", row, name]))
 
     def line(label, row, name, digits):
-        values = " | ".join(f"{middle(measured[server, row, name]):,.{digits}f}" for server in ("etcd", "cored"))
+        values = " | ".join(f"{median(measured[server, row, name]):,.{digits}f}" for server in ("etcd", "cored"))
         return f"| {label} | {values} | {ratio(row, name):.2f} |\n"
 
     def goal(label, value, sign, bound):
@@ -245,30 +172,30 @@ def text(measured, given):
 
     return (
         f"# Three members: etcd and cored, {time.strftime('%Y-%m-%d')}\n\n"
-        f"- {os.cpu_count()} CPUs for the members of both and the load, Linux {os.uname().release}\n"
+        f"- {os.cpu_count()} CPUs shared by both clusters and the load generator, Linux {os.uname().release}\n"
         f"- cored: commit {commit()}\n"
-        f"- `perf/cluster.py --rounds {given.rounds} --seconds {given.seconds} --kills {given.kills}`\n"
-        "- keys of 8 bytes, values of 256 bytes; CPU is that of all three members, an operation\n\n"
-        "Medians over the rounds; a ratio is cored by etcd within each round, then the median.\n\n"
+        f"- `perf/cluster.py --rounds {options.rounds} --seconds {options.seconds} --kills {options.kills}`\n"
+        "- keys of 8 bytes, values of 256 bytes; CPU is per operation, summed over all three members\n\n"
+        "Medians over the rounds; a ratio is the median of cored / etcd within each round.\n\n"
         "| | measured | goal | met |\n|---|---:|---:|---:|\n"
         + goal("put, 1,000 in flight: CPU, ratio", ratio("put", "cpu"), "≤", 0.3)
-        + goal("the same: puts a second, ratio", ratio("put", "rate"), "≥", 3)
+        + goal("the same: puts per second, ratio", ratio("put", "rate"), "≥", 3)
         + goal("put, 1 client: p50, ratio", ratio("put-1", "p50"), "≤", 0.5)
         + goal("linearizable range through all members: CPU, ratio", ratio("range", "cpu"), "≤", 0.4)
-        + goal("kill -9 of the leader: ms without a put", middle(measured["cored", "kill", "ms"]), "≤", 300)
-        + goal("orderly stop of the leader: ms without a put", middle(measured["cored", "stop", "ms"]), "≤", 50)
-        + goal("idle: percent of a core, each member", middle(measured["cored", "idle", "percent"]), "≤", 1)
+        + goal("kill -9 of the leader: ms without a put", median(measured["cored", "kill", "ms"]), "≤", 300)
+        + goal("graceful shutdown of the leader: ms without a put", median(measured["cored", "stop", "ms"]), "≤", 50)
+        + goal("idle: percent of a core, each member", median(measured["cored", "idle", "percent"]), "≤", 1)
         + "\n| load | etcd | cored | ratio |\n|---|---:|---:|---:|\n"
         + line("put, 1,000 in flight: CPU (µs)", "put", "cpu", 1)
-        + line("put, 1,000 in flight: a second", "put", "rate", 0)
+        + line("put, 1,000 in flight: per second", "put", "rate", 0)
         + line("put, 1,000 in flight: p99 (ms)", "put", "p99", 1)
         + line("put, 1,000 in flight: RSS of the largest member (MiB)", "put", "rss", 0)
         + line("put, 1 client: p50 (ms)", "put-1", "p50", 3)
         + line("put, 1 client: p99 (ms)", "put-1", "p99", 3)
         + line("range, 1,000 in flight: CPU (µs)", "range", "cpu", 1)
-        + line("range, 1,000 in flight: a second", "range", "rate", 0)
+        + line("range, 1,000 in flight: per second", "range", "rate", 0)
         + line("kill -9 of the leader: ms without a put", "kill", "ms", 0)
-        + line("orderly stop of the leader: ms without a put", "stop", "ms", 0)
+        + line("graceful shutdown of the leader: ms without a put", "stop", "ms", 0)
         + line("frozen leader: ms without a put", "freeze", "ms", 0)
         + line("idle: percent of a core, each member", "idle", "percent", 2)
     )

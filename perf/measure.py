@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
 """Measures one load: runs a command and records what the command and the server used.
 
-It parses the output of three load tools and reads /proc. Each measurement is one line of JSON in a file that the
-reports are made from.
+It parses the output of three load tools and reads /proc. Each measurement is one line of JSON in the file from which
+the reports are generated.
 
     measure.py payload KIND KEY [BYTES]     print the body of a request
     measure.py run OPTIONS -- COMMAND…      run and measure a command, append a line
     measure.py note OPTIONS NAME=NUMBER…    append a line with these numbers
-    measure.py start OPTIONS -- COMMAND…    become a server, and report when it answered its first read
+    measure.py start OPTIONS -- COMMAND…    exec a server, and report when it served its first read
 """
 
 import argparse
@@ -37,7 +37,7 @@ def process_seconds(pid):
 
 
 def machine_seconds():
-    """Busy time of all processors."""
+    """Busy time of all CPUs."""
     with open("/proc/stat") as file:
         user, nice, system, _idle, _wait, irq, softirq = map(int, file.readline().split()[1:8])
     return (user + nice + system + irq + softirq) / TICKS_PER_S
@@ -66,7 +66,7 @@ def disk_counts(directory):
     return None
 
 
-class Watch:
+class Usage:
     """The difference between two readings of all counters."""
 
     def __init__(self, pid, directory):
@@ -172,28 +172,28 @@ def run(options, command):
         log = os.path.join(directory, "log")
         command = [log if word == "LOG" else word for word in command]
         try:
-            watch = Watch(options.pid, options.dir)
+            usage = Usage(options.pid, options.dir)
         except FileNotFoundError:
-            append(options.out, line | {"error": "the server has ended"})
+            append(options.out, line | {"error": "the server exited"})
             return 1
         # Not check=True: the exit code is part of the result.
         done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         try:
-            line.update(watch.spent())
+            line.update(usage.spent())
             if options.tool != "none":
                 found = TOOLS[options.tool](done.stdout, options.kind, log)
-                # If the tool has measured the same, its numbers are more exact.
+                # Where the tool measures the same quantity, its numbers are more precise.
                 line.update(found)
                 line.setdefault("cpu_us", 1e6 * line["server_s"] / max(1, found["ops"]))
                 line.setdefault("tool_cpu_us", 1e6 * line["tool_s"] / max(1, found["ops"]))
         except FileNotFoundError:
-            line["error"] = "the server has ended"
+            line["error"] = "the server exited"
         except (OSError, ValueError, KeyError) as error:
             line["error"] = str(error)
         if done.returncode != 0 and not (options.may_fail and done.returncode == 3):
             # The last line of a JSON result contains no error.
-            said = done.stderr.strip() or ("" if done.stdout.startswith("{") else done.stdout.strip())
-            line.setdefault("error", ": ".join([f"exit code {done.returncode}", *said.splitlines()[-1:]]))
+            output = done.stderr.strip() or ("" if done.stdout.startswith("{") else done.stdout.strip())
+            line.setdefault("error", ": ".join([f"exit code {done.returncode}", *output.splitlines()[-1:]]))
     append(options.out, line)
     return 0 if "error" not in line and not line.get("failed") else 1
 
@@ -209,36 +209,36 @@ def append(path, line, quiet=False):
     print(f"{line['row']:<22} {line['server']:<6} {numbers or others} {line.get('error', '')}", flush=True)
 
 
-# ---- Start time of a server --------------------------------------------------------------------
+# ---- Server startup time -----------------------------------------------------------------------
 
 
 def start(options, command):
-    """Becomes the server `command`. A grandchild process writes to the pipe when the server has answered its first read."""
+    """Execs the server `command`. A grandchild process writes to the pipe once the server has served its first read."""
     if options.drop_caches:
         os.sync()
         with open("/proc/sys/vm/drop_caches", "w") as file:
             file.write("3")
-    begun, server = time.monotonic(), os.getpid()
+    started, server = time.monotonic(), os.getpid()
     child = os.fork()
     if child == 0:
         if os.fork() == 0:
-            with open(options.tell, "w") as pipe:
-                pipe.write(first_read(options.port, server, begun))
+            with open(options.result_pipe, "w") as pipe:
+                pipe.write(first_read(options.port, server, started))
         os._exit(0)
     # Wait for the child here, so that the server has no unknown child process.
     os.waitpid(child, 0)
     os.execvp(command[0], command)
 
 
-def first_read(port, server, begun):
-    """Sends linearizable reads until one is answered. Returns the time since `begun` and the server's memory then."""
+def first_read(port, server, started):
+    """Sends linearizable reads until one succeeds. Returns the time since `started` and the server's memory then."""
     request = json.dumps({"key": base64.b64encode(b"00000000").decode()})
     while os.path.exists(f"/proc/{server}"):
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=600)
         try:
             connection.request("POST", "/v3/kv/range", request, {"content-type": "application/json"})
             if connection.getresponse().status == 200:
-                elapsed_s, memory = time.monotonic() - begun, status_mib(server)
+                elapsed_s, memory = time.monotonic() - started, status_mib(server)
                 return f"first_read_s={elapsed_s} rss_mib={memory['rss_mib']} anon_mib={memory['anon_mib']}\n"
         except (OSError, http.client.HTTPException):
             pass
@@ -297,7 +297,7 @@ def main():
             part.add_argument("numbers", nargs="+")
     starts = parts.add_parser("start")
     starts.add_argument("--port", type=int, required=True)
-    starts.add_argument("--tell", required=True, help="a named pipe for the result")
+    starts.add_argument("--result-pipe", required=True, help="a named pipe for the result")
     starts.add_argument("--drop-caches", action="store_true", help="drop the kernel's caches first")
     starts.add_argument("command", nargs=argparse.REMAINDER)
     options = parser.parse_args()
@@ -312,7 +312,7 @@ def main():
     command = options.command[1:] if options.command[:1] == ["--"] else options.command
     if options.part == "start":
         return start(options, command)
-    # The exception also ends the command.
+    # The exception also kills the command.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     return run(options, command)
 

@@ -1,76 +1,71 @@
 #!/usr/bin/env python3
-"""Three members of cored with 100,000 and with a million keys: a new member, and the comparison of members.
+"""Measures adding a member and the cross-member hash check, on three members with 100,000 and with a million keys.
 
 Usage: perf/members.py [--cored PATH] [--loadgen PATH] [--rounds N] [--report FILE]
 
-- the time from the start of a learner until it can be promoted;
-- the CPU of the busiest member for one comparison after a compaction, and its share if there are compactions all the
-  time: the leader waits a minute, or 100 times as long as the last comparison took.
+- the time from starting a learner until it can be promoted;
+- the busiest member's CPU time for one hash check after a compaction, and its share of a core under continuous
+  compactions: between checks the leader waits a minute, or 100 times the duration of the last check.
 """
 
 import argparse
 import os
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 
-from cluster import ROOT, Cluster, call, cpu_s, free_ports
+from measure import process_seconds
+
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../tests"))
+from harness import ROOT, Cluster, Process, call, free_ports, member_flags, until, url
 
 KEYS = [100_000, 1_000_000]
 CHECKED = "successfully checked hash on whole cluster"
 PAUSE_MIN_S, PAUSES = 60, 100
 
 
-def until(ask):
-    """The first answer. Changes of members are refused for some seconds after the last one."""
-    deadline = time.monotonic() + 120
-    while not (answer := ask()):
-        assert time.monotonic() < deadline, "no answer"
-        time.sleep(0.01)
-    return answer
+def retry(request):
+    """Returns the first successful response. A membership change is rejected for a few seconds after the previous one."""
+    return until("a response", request, timeout_s=120, interval_s=0.01)
 
 
 def join_s(cluster):
-    leader, (client, peer) = cluster.clients[cluster.leader()], (f"http://127.0.0.1:{port}" for port in free_ports(2))
-    added = until(lambda: call(leader, "/v3/cluster/member/add", {"peerURLs": [peer], "isLearner": True}, 5))
+    leader, (client, peer) = cluster.clients[cluster.leader()], map(url, free_ports(2))
+    added = retry(lambda: call(leader, "/v3/cluster/member/add", {"peerURLs": [peer], "isLearner": True}, 5))
     member = {"ID": added["member"]["ID"]}
-    others = ",".join(f"m{at}=http://127.0.0.1:{port}" for at, port in enumerate(cluster.peers))
-    flags = {
-        "name": "new", "data-dir": f"{member['ID']}.data", "listen-client-urls": client, "advertise-client-urls": client,
-        "listen-peer-urls": peer, "initial-advertise-peer-urls": peer, "initial-cluster": f"{others},new={peer}",
-        "initial-cluster-state": "existing",
-    }
-    began = time.monotonic()
-    process = subprocess.Popen([cluster.program, *(f"--{flag}={it}" for flag, it in flags.items())], stderr=subprocess.DEVNULL)
+    flags = member_flags("new", client, peer, data_dir=f"{member['ID']}.data",
+                         initial_cluster=f"{cluster.initial_cluster},new={peer}", initial_cluster_state="existing")
+    started = time.monotonic()
+    process = Process([cluster.binary, *flags], "new.log")
     try:
-        until(lambda: call(leader, "/v3/cluster/member/promote", member, 5))
-        took_s = time.monotonic() - began
-        until(lambda: call(leader, "/v3/cluster/member/remove", member, 5))
+        retry(lambda: call(leader, "/v3/cluster/member/promote", member, 5))
+        took_s = time.monotonic() - started
+        retry(lambda: call(leader, "/v3/cluster/member/remove", member, 5))
         return took_s
     finally:
-        process.kill()
-        process.wait()
+        process.kill_and_wait()
 
 
-def comparison(cluster):
-    """Its CPU and its duration in seconds, with the compaction itself."""
+def hash_check(cluster):
+    """Returns the CPU time and the duration of one hash check in seconds, including the compaction."""
     leader = cluster.leader()
     revision = call(cluster.clients[leader], "/v3/kv/put", {"key": "YQ=="}, 5)["header"]["revision"]
-    before, began = [cpu_s(process) for process in cluster.processes], time.monotonic()
+    before, started = [process_seconds(process.pid) for process in cluster.processes], time.monotonic()
     call(cluster.clients[leader], "/v3/kv/compaction", {"revision": revision}, 5)
     with open(f"{cluster.name}-{leader}.log") as log:
-        until(lambda: CHECKED in log.read() or time.sleep(0.1))
-    return max(cpu_s(process) - it for process, it in zip(cluster.processes, before)), time.monotonic() - began
+        retry(lambda: CHECKED in log.read() or time.sleep(0.1))
+    return max(process_seconds(process.pid) - it for process, it in zip(cluster.processes, before)), time.monotonic() - started
 
 
-def measure(keys, given):
-    cluster = Cluster(f"keys-{keys}", given.cored, **{"log-level": "info", "compact-hash-check-time": "200ms"})
+def measure(keys, options):
+    cluster = Cluster(f"keys-{keys}", options.cored, log_level="info", compact_hash_check_time="200ms")
     try:
         fill = ["fill", f"--endpoints=127.0.0.1:{cluster.clients[cluster.leader()]}", f"--keys={keys}", "--val-size=256"]
-        subprocess.run([given.loadgen, *fill, "--quiet"], stdout=subprocess.DEVNULL, check=True)
-        joins = [join_s(cluster) for _ in range(given.rounds)]
-        compared_s, took_s = comparison(cluster)
+        subprocess.run([options.loadgen, *fill, "--quiet"], stdout=subprocess.DEVNULL, check=True)
+        joins = [join_s(cluster) for _ in range(options.rounds)]
+        compared_s, took_s = hash_check(cluster)
     finally:
         cluster.kill()
     return (f"| {keys:,} | {statistics.median(joins):.2f} | {max(joins):.2f} | {1000 * compared_s:.0f} "
@@ -84,19 +79,19 @@ def main():
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--report", type=os.path.abspath,
                         default=f"{ROOT}/perf/reports/{time.strftime('%Y-%m-%d-%H%M')}-members.md")
-    given = parser.parse_args()
+    options = parser.parse_args()
     os.makedirs(f"{ROOT}/target/perf", exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="members.", dir=f"{ROOT}/target/perf") as folder:
-        os.chdir(folder)
-        rows = [measure(keys, given) for keys in KEYS]
-    with open(given.report, "w") as file:
+    with tempfile.TemporaryDirectory(prefix="members.", dir=f"{ROOT}/target/perf") as directory:
+        os.chdir(directory)
+        rows = [measure(keys, options) for keys in KEYS]
+    with open(options.report, "w") as file:
         file.write(
-            f"# A new member, and the comparison of members, {time.strftime('%Y-%m-%d')}\n\n"
+            f"# Adding a member, and the hash check, {time.strftime('%Y-%m-%d')}\n\n"
             f"- {os.cpu_count()} CPUs for all members, Linux {os.uname().release}\n"
-            f"- `perf/members.py --rounds {given.rounds}`; values of 256 bytes, no other clients\n\n"
-            "| keys | until promoted (s), median | longest | CPU of a comparison (ms) | at most (% of a core) |\n"
+            f"- `perf/members.py --rounds {options.rounds}`; values of 256 bytes, no other clients\n\n"
+            "| keys | until promoted (s), median | longest | CPU per hash check (ms) | at most (% of a core) |\n"
             "|---:|---:|---:|---:|---:|\n" + "".join(rows))
-    print(f"written: {given.report}")
+    print(f"written: {options.report}")
 
 
 if __name__ == "__main__":

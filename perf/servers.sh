@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Functions that compare.sh, big.sh and io.sh share: start, load and stop servers. The servers are also stopped if the
-# script fails. The script that sources this file sets ROOT before, and CORED, LOADGEN, ETCD_DIR, CORED_FLAGS, DIR
-# (the directory in which that of the data is created) and KEEP before it calls begin.
+# script fails. The caller sets ROOT before sourcing this file, and CORED, LOADGEN, ETCD_DIR, CORED_FLAGS, DIR
+# (the parent of the run's directory) and KEEP before calling begin.
 
 ME=$(basename "$0")
 ROUND=1
@@ -45,53 +45,41 @@ finish() {
   [ -n "$KEEP" ] || rm -rf "$DIR"
   exit $status
 }
+
 choose_ports() { # server
-  read -r "CLIENT_PORTS[$1]" "PEER_PORTS[$1]" < <(python3 -c '
-import random, socket
-# Below the range for outgoing connections: the port must still be free when a server is restarted.
-sockets = []
-while len(sockets) < 2:
-    try:
-        sockets.append(socket.create_server(("127.0.0.1", random.randrange(10000, 30000))))
-    except OSError:
-        pass
-ports = [s.getsockname()[1] for s in sockets]
-# Close them before printing the ports: cored starts before this process ends.
-for s in sockets:
-    s.close()
-print(*ports)')
+  read -r "CLIENT_PORTS[$1]" "PEER_PORTS[$1]" < <("$ROOT/tests/harness.py" ports 2)
 }
 
 start() { # server directory [command that runs the server…]
-  local server=$1 data=$DIR/$1-$2 program=$CORED flags
+  local server=$1 data=$DIR/$1-$2 binary=$CORED flags
   shift 2
   local client=http://127.0.0.1:${CLIENT_PORTS[$server]} peer=http://127.0.0.1:${PEER_PORTS[$server]}
   flags=(--name one --data-dir "$data" --listen-client-urls "$client" --advertise-client-urls "$client"
     --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" --initial-cluster "one=$peer"
     --quota-backend-bytes "$QUOTA")
   if [ "$server" = etcd ]; then
-    program=$ETCD_DIR/etcd
+    binary=$ETCD_DIR/etcd
     flags+=(--log-level warn)
   else
-    # shellcheck disable=SC2206 # several words are meant
+    # shellcheck disable=SC2206 # word splitting is intended
     flags+=($CORED_FLAGS)
   fi
-  "$@" "$program" "${flags[@]}" >> "$data.log" 2>&1 &
+  "$@" "$binary" "${flags[@]}" >> "$data.log" 2>&1 &
   PIDS[$server]=$!
 }
 
-await() { # server: until it answers a linearizable read
+await() { # server: waits until it serves a linearizable read
   local tries=0
   until load "$1" range --requests 1 --duration 60s --keys 1 > /dev/null 2>&1; do
     kill -0 "${PIDS[$1]}" 2> /dev/null || { echo "$ME: $1 did not start" >&2 && return 1; }
     tries=$((tries + 1))
-    [ $tries -lt 6000 ] || { echo "$ME: $1 does not answer" >&2 && return 1; }
+    [ $tries -lt 6000 ] || { echo "$ME: $1 does not respond" >&2 && return 1; }
     sleep 0.01
   done
 }
 
 stop() { # server [signal]
-  kill "-${2:-TERM}" "${PIDS[$1]}" 2> /dev/null || echo "$ME: $1 was gone already" >&2
+  kill "-${2:-TERM}" "${PIDS[$1]}" 2> /dev/null || echo "$ME: $1 had already exited" >&2
   wait "${PIDS[$1]}" 2> /dev/null || true
   unset "PIDS[$1]"
 }
@@ -118,7 +106,7 @@ load() { # server arguments…
   "$LOADGEN" "$@" --endpoints "127.0.0.1:${CLIENT_PORTS[$server]}" --quiet
 }
 
-record() { # row server tool [--kind K] -- command…: the report shows if it fails, and the script continues
+record() { # row server tool [--kind K] -- command…: a failure appears in the report and does not stop the script
   local row=$1 server=$2 tool=$3
   shift 3
   measure run --out "$RESULTS" --row "$row" --server "$server" --round "$ROUND" --tool "$tool" \

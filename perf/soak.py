@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What perf/big.sh runs beside its loads during a soak. Uses only HTTP and /proc.
+"""Background tasks for the soak test in perf/big.sh. Uses only HTTP and /proc.
 
     soak.py sample OPTIONS --pid PID --dir DIR     record memory and disk use every --interval seconds
     soak.py leases OPTIONS --port PORT             create leases with keys; revoke half of them, let the others expire
@@ -8,7 +8,6 @@ Both run for --seconds. `leases` then waits until all leases must have expired, 
 """
 
 import argparse
-import base64
 import http.client
 import json
 import os
@@ -17,15 +16,14 @@ import time
 
 from measure import append, status_mib
 
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../tests"))
+from harness import b64
+
 # Leases granted per second, with one key each.
 LEASES_PER_S = 20
 TTL_S = 5
 # How much later than its TTL a lease may expire.
 GRACE_S = 10
-
-
-def encoded(text):
-    return base64.b64encode(text.encode()).decode()
 
 
 class Client:
@@ -44,7 +42,7 @@ class Client:
 
 
 def disk_mib(directory):
-    """Disk space of the files below a directory. Files that disappear meanwhile do not count."""
+    """Disk space of the files below a directory. Files that disappear meanwhile are ignored."""
     total = 0
     for parent, _, names in os.walk(directory):
         for name in names:
@@ -56,10 +54,10 @@ def disk_mib(directory):
 
 
 def sample(options):
-    begun = time.monotonic()
+    started = time.monotonic()
     number = 0
     while (at_s := number * options.interval) <= options.seconds:
-        time.sleep(max(0.0, begun + at_s - time.monotonic()))
+        time.sleep(max(0.0, started + at_s - time.monotonic()))
         line = {"row": options.row, "server": options.server, "round": number, "at_s": at_s}
         line |= status_mib(options.pid)
         line["disk_mib"] = disk_mib(options.dir)
@@ -71,12 +69,12 @@ def sample(options):
 
 def leases(options):
     client = Client(options.port)
-    begun = time.monotonic()
+    started = time.monotonic()
     held, granted, revoked = [], 0, 0
-    while (now := time.monotonic()) - begun < options.seconds:
+    while (now := time.monotonic()) - started < options.seconds:
         for _ in range(LEASES_PER_S):
             lease = client.post("lease/grant", {"TTL": TTL_S})["ID"]
-            client.post("kv/put", {"key": encoded("l/" + lease), "value": encoded(lease), "lease": lease})
+            client.post("kv/put", {"key": b64("l/" + lease), "value": b64(lease), "lease": lease})
             granted += 1
             held.append(lease)
         # Revoke every second lease after one second. The others expire.
@@ -87,7 +85,7 @@ def leases(options):
         time.sleep(max(0.0, now + 1 - time.monotonic()))
     last = held[-1] if held else None
     time.sleep(TTL_S + GRACE_S)
-    everything = {"key": encoded("l/"), "range_end": encoded("l0"), "count_only": True}
+    everything = {"key": b64("l/"), "range_end": b64("l0"), "count_only": True}
     left = int(client.post("kv/range", everything).get("count", 0))
     alive = last and int(client.post("lease/timetolive", {"ID": last}).get("TTL", 0)) > 0
     line = {"row": options.row, "server": options.server, "round": 1, "leases": granted, "revoked": revoked,

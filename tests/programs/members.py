@@ -1,77 +1,64 @@
-"""Three members and the programs that use them, and the ways in which members fail."""
+"""A three-member cluster, the applications that run on it, and the failures that are injected."""
 
-import base64
 import signal
-import subprocess
 import threading
 import time
 
-from cluster import MEMBERS, Cluster, call
-
-PATIENCE_S = 60
+from harness import MEMBERS, Cluster, Process, b64, call, until
 
 
 class Members(Cluster):
-    def __init__(self, name, program):
+    def __init__(self, name, binary):
         self.programs = []
-        super().__init__(name, program)
-
-    def urls(self):
-        return [f"http://127.0.0.1:{port}" for port in self.clients]
+        super().__init__(name, binary)
 
     def run(self, name, *command, **options):
-        """Starts a program that ends with the test at the latest."""
-        with open(f"{name}.log", "a") as log:
-            self.programs.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
+        """Starts an application. It is killed when the test finishes."""
+        self.programs.append(Process(command, f"{name}.log", **options))
         return self.programs[-1]
 
     def until(self, what, check):
-        """Waits until `check` returns something, and returns that. All programs must run."""
-        deadline = time.monotonic() + PATIENCE_S
-        while time.monotonic() < deadline:
-            found = check()
-            if found:
-                return found
-            ended = [one.args[0] for one in self.programs if one.poll() is not None]
-            assert not ended, f"{what}: {ended[0]} has ended"
-            time.sleep(0.05)
-        raise AssertionError(f"{what}: not within {PATIENCE_S} s")
+        """Like `harness.until`, but fails as soon as an application exits."""
+
+        def check_while_running():
+            result = check()
+            exited = [program.args[0] for program in self.programs if program.poll() is not None]
+            assert result or not exited, f"{what}: {exited[0]} exited"
+            return result
+
+        return until(what, check_while_running)
 
     def stop(self, program):
-        """Kills a program that shall not run any more."""
+        """Kills an application on purpose, so that `until` does not report its exit."""
         self.programs.remove(program)
-        program.kill()
-        program.wait()
+        program.kill_and_wait()
 
     def put(self, **pairs):
         """Writes each pair through whichever member accepts it."""
         for key, value in pairs.items():
-            body = {name: base64.b64encode(text.encode()).decode() for name, text in (("key", key), ("value", value))}
+            body = {"key": b64(key), "value": b64(value)}
             self.until(f"put {key}", lambda: any(call(port, "/v3/kv/put", body, timeout=5) for port in self.clients))
 
-    def end(self, how, members):
-        for at in members:
-            self.processes[at].send_signal(how)
-        for at in members:
-            self.processes[at].wait()
-
-    def restart(self, how, members):
-        self.end(how, members)
-        for at in members:
-            self.processes[at] = self.start(at)
+    def restart(self, signal_number, members):
+        for index in members:
+            self.processes[index].send_signal(signal_number)
+        for index in members:
+            self.processes[index].wait()
+        for index in members:
+            self.processes[index] = self.start(index)
         self.leader()
 
     def failures(self):
-        """Lets members fail in one way after the other. Says which, and goes on when all members run again."""
+        """Injects one failure after another. Yields a description of each once all members are running again."""
         everyone = range(MEMBERS)
         yield "nothing has failed yet"
         self.restart(signal.SIGKILL, [self.leader()])
         yield "the leader was killed"
-        for at in everyone:
-            self.restart(signal.SIGTERM, [at])
+        for index in everyone:
+            self.restart(signal.SIGTERM, [index])
         yield "each member was restarted"
         self.restart(signal.SIGTERM, everyone)
-        yield "all members were restarted at once"
+        yield "all members were restarted together"
         paused = self.processes[self.leader()]
         paused.send_signal(signal.SIGSTOP)
         time.sleep(3)
@@ -88,30 +75,30 @@ class Members(Cluster):
 
 
 class Reader(threading.Thread):
-    """Asks for a number all the time. `read` returns None when there is no answer."""
+    """Polls a number and checks that it never decreases. `read` returns None if there is no response."""
 
     def __init__(self, read):
         super().__init__(daemon=True)
-        self.read, self.newest, self.fault, self.stopped = read, -1, None, threading.Event()
+        self.read, self.latest, self.error, self.stopped = read, -1, None, threading.Event()
         self.start()
 
     def run(self):
         while not self.stopped.wait(0.02):
             number = self.read()
-            if number is not None and number < self.newest:
-                self.fault = f"showed {number} after {self.newest}"
-            self.newest = max(self.newest, -1 if number is None else number)
+            if number is not None and number < self.latest:
+                self.error = f"returned {number} after {self.latest}"
+            self.latest = max(self.latest, -1 if number is None else number)
 
 
-def follows(members, write, read):
-    """The program that `read` asks shows each number that `write` stores, and none again after a newer one."""
+def check_updates(members, write, read):
+    """Checks that `read` returns each number that `write` stores, and never an older one afterwards."""
     reader = Reader(read)
     for number, failed in enumerate(members.failures(), 1):
-        began = time.monotonic()
+        started = time.monotonic()
         write(number)
-        members.until(f"{failed}, then the program shows {number}", lambda: reader.fault or reader.newest == number)
-        assert not reader.fault, f"{failed}, then the program {reader.fault}"
-        print(f"  {failed}: the program shows a new number after {time.monotonic() - began:.1f} s", flush=True)
+        members.until(f"{failed}, then the application returns {number}", lambda: reader.error or reader.latest == number)
+        assert not reader.error, f"{failed}, then the application {reader.error}"
+        print(f"  {failed}: the application returned the new number after {time.monotonic() - started:.1f} s", flush=True)
     reader.stopped.set()
     reader.join()
-    assert not reader.fault, f"the program {reader.fault}"
+    assert not reader.error, f"the application {reader.error}"

@@ -1,13 +1,13 @@
-"""etcdctl asks etcd's gRPC proxy. A watch through the proxy must show all numbers in order."""
+"""etcdctl talks to the cluster through etcd's gRPC proxy. A watch through the proxy must deliver all numbers in order."""
 
 import os
 import subprocess
 
-from cluster import free_ports
-from members import follows
+from harness import free_ports
+from members import check_updates
 
 TOOLS = os.path.abspath(os.environ.get("CLIENTS_TOOLS", f"{os.path.dirname(__file__)}/../../target/clients"))
-# tests/clients/build has built them.
+# Built by tests/clients/build.
 SERVER, ETCDCTL = NEEDS = [f"{TOOLS}/server", f"{TOOLS}/etcdctl"]
 
 
@@ -22,19 +22,19 @@ def test(members, _programs):
         return done.stdout.split() if done.returncode == 0 else None
 
     def read():
-        shown = run("get", "number", "--print-value-only")
-        return shown and int(shown[0])
+        output = run("get", "number", "--print-value-only")
+        return output and int(output[0])
 
-    members.until("the proxy answers", lambda: run("put", "number", "0"))
+    members.until("the proxy responds", lambda: run("put", "number", "0"))
     members.run("watch", *etcdctl, "watch", "number", "--rev=1")
-    follows(members, lambda number: members.until(f"put {number}", lambda: run("put", "number", str(number))), read)
+    check_updates(members, lambda number: members.until(f"put {number}", lambda: run("put", "number", str(number))), read)
 
     def watched():
-        """The numbers, of which a repeated put may have written some twice."""
+        """The numbers that the watch delivered, without the duplicates caused by retried puts."""
         with open("watch.log") as file:
             return list(dict.fromkeys(int(word) for word in file.read().split()[2::3]))
 
     last = members.until("the last number", read)
-    members.until("the watch has seen all", lambda: last in watched())
+    members.until("the watch has caught up", lambda: last in watched())
     assert watched() == list(range(last + 1)), f"the watch has seen {watched()}"
     print("  a watch through the proxy has seen all numbers in order", flush=True)

@@ -1,4 +1,4 @@
-"""Patroni keeps one of two PostgreSQL servers the primary. It must not stop any of them because members restart."""
+"""Patroni manages a PostgreSQL primary and a replica. Restarting members must not make it stop either of them."""
 
 import json
 import os
@@ -8,12 +8,12 @@ import threading
 import time
 import urllib.request
 
-from cluster import MEMBERS, free_ports
+from harness import MEMBERS, free_ports
 
 NEEDS = ["patroni", "postgresql"]
 ROUNDS = 5
 TTL_S = 21
-# PostgreSQL refuses to run as root. This user exists everywhere; it may read the programs wherever they are.
+# PostgreSQL refuses to run as root. This user exists everywhere; the capability lets it read the binaries anywhere.
 NOBODY = 65534
 AS_NOBODY = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups", "--inh-caps=+dac_override",
              "--ambient-caps=+dac_override"]
@@ -30,7 +30,7 @@ class Server:
             json.dump({
                 "scope": "test", "name": name, "etcd3": {"hosts": [url.split("/")[-1] for url in members.urls()]},
                 "restapi": {"listen": f"127.0.0.1:{self.port}", "connect_address": f"127.0.0.1:{self.port}"},
-                # Without `failsafe_mode`, a primary gives up at once if its watch notices the end of all members
+                # Without `failsafe_mode`, a primary demotes itself immediately if its watch sees all members go down
                 # just before it renews its lease.
                 "bootstrap": {"dcs": {"ttl": TTL_S, "loop_wait": 1, "retry_timeout": 10, "failsafe_mode": True}},
                 "postgresql": {
@@ -46,7 +46,7 @@ class Server:
             self.name, *as_other, sys.executable, "-m", "patroni", f"{self.name}.json", env=environment)
 
     def status(self):
-        """What Patroni says, or {}."""
+        """Patroni's status, or {} if it does not respond."""
         try:
             request = urllib.request.urlopen(f"http://127.0.0.1:{self.port}/patroni", timeout=5)
             return json.load(request)
@@ -57,8 +57,8 @@ class Server:
         found = self.status()
         return found.get("role") if found.get("state") in ("running", "streaming") else None
 
-    def end(self):
-        """Kills Patroni and PostgreSQL, which would go on by itself."""
+    def kill(self):
+        """Kills Patroni and PostgreSQL, which would otherwise keep running."""
         self.members.stop(self.process)
         try:
             with open(f"{self.name}.data/postmaster.pid") as file:
@@ -68,58 +68,58 @@ class Server:
 
 
 class Watcher(threading.Thread):
-    """Asks both servers all the time. It is a fault if there are two primaries, or if one server `stops`."""
+    """Polls both servers. Two primaries are an error, and so is a PostgreSQL restart unless `may_stop` is set."""
 
-    def __init__(self, servers, stops=False):
+    def __init__(self, servers, may_stop=False):
         super().__init__(daemon=True)
-        self.servers, self.stops, self.stopped, self.fault = servers, stops, threading.Event(), None
+        self.servers, self.may_stop, self.stopped, self.error = servers, may_stop, threading.Event(), None
         self.started_at = [one.status()["postmaster_start_time"] for one in servers]
         self.start()
 
     def run(self):
         while not self.stopped.wait(0.05):
-            # The first one is asked again, because the lead may move between two questions.
+            # Query the first server twice, because the roles may change between two queries.
             roles = [one.status().get("role") for one in (*self.servers, self.servers[0])]
             if roles == ["primary"] * 3:
-                self.fault = "there are two primaries"
+                self.error = "there are two primaries"
             for one, before in zip(self.servers, self.started_at):
-                if not self.stops and one.status().get("postmaster_start_time", before) != before:
-                    self.fault = f"PostgreSQL of {one.name} was stopped"
+                if not self.may_stop and one.status().get("postmaster_start_time", before) != before:
+                    self.error = f"PostgreSQL of {one.name} was stopped"
 
     def stop(self):
         self.stopped.set()
         self.join()
-        assert not self.fault, self.fault
+        assert not self.error, self.error
 
 
 def survive_restarts(members, servers):
-    """Restarts the members beneath the servers, which must not notice."""
+    """Restarts the members and checks that PostgreSQL is unaffected."""
     watcher = Watcher(servers)
-    one_by_one, at_once = [[at] for at in range(MEMBERS)], [range(MEMBERS)]
+    one_by_one, together = [[at] for at in range(MEMBERS)], [range(MEMBERS)]
     for number in range(ROUNDS):
-        for groups in one_by_one, at_once:
+        for groups in one_by_one, together:
             for group in groups:
                 members.restart(signal.SIGKILL if number % 2 else signal.SIGTERM, group)
             restarted = time.time()
-            members.until("Patroni goes on", lambda: watcher.fault or all(
+            members.until("Patroni reconnects", lambda: watcher.error or all(
                 one.role() and one.status().get("dcs_last_seen", 0) > restarted for one in servers))
-            assert not watcher.fault, f"members were restarted in groups {groups}, then {watcher.fault}"
+            assert not watcher.error, f"members were restarted in groups {groups}, then {watcher.error}"
     watcher.stop()
-    print(f"  all members were restarted {ROUNDS} times one after the other, and {ROUNDS} times at once", flush=True)
+    print(f"  all members were restarted {ROUNDS} times one after the other, and {ROUNDS} times together", flush=True)
 
 
 def change_roles(members, servers):
-    """The replica becomes the primary because it is told to, and then because the primary is gone."""
-    watcher = Watcher(servers, stops=True)
+    """Promotes the replica, first by a switchover and then by killing the primary."""
+    watcher = Watcher(servers, may_stop=True)
     primary, replica = sorted(servers, key=Server.role)
     body = json.dumps({"leader": primary.name, "candidate": replica.name}).encode()
     urllib.request.urlopen(f"http://127.0.0.1:{primary.port}/switchover", body, timeout=60).close()
     members.until("the roles are changed", lambda: (primary.role(), replica.role()) == ("replica", "primary"))
-    print("  the primary and the replica have changed their roles", flush=True)
-    replica.end()
+    print("  the primary and the replica swapped roles", flush=True)
+    replica.kill()
     members.until("the replica becomes the primary", lambda: primary.role() == "primary")
     replica.start()
-    members.until("the old primary follows", lambda: replica.role() == "replica")
+    members.until("the old primary becomes a replica", lambda: replica.role() == "replica")
     watcher.stop()
     print("  the primary was killed, and the replica has taken its place", flush=True)
 
@@ -135,4 +135,4 @@ def test(members, programs):
         change_roles(members, servers)
     finally:
         for one in servers:
-            one.end()
+            one.kill()

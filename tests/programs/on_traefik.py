@@ -1,10 +1,10 @@
-"""Traefik's only route and the header that it adds are stored in the cluster. A missing route is a fault."""
+"""Traefik's only route and the header that it adds are stored in the cluster. A missing route is an error."""
 
 import http.client
 import json
 
-from cluster import free_ports
-from members import follows
+from harness import free_ports
+from members import check_updates
 
 NEEDS = ["traefik"]
 ROUTE = {
@@ -15,7 +15,7 @@ ROUTE = {
 
 
 def header(port):
-    """The number in the header, 0 if there is no route, or None if Traefik does not answer."""
+    """The number in the header, 0 if there is no route, or None if Traefik does not respond."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     try:
         connection.request("GET", "/")
@@ -36,7 +36,7 @@ def test(members, programs):
                 "etcd": {"endpoints": [url.split("/")[-1] for url in members.urls()]}}}, file)
     members.put(**ROUTE)
     members.run("traefik", f"{programs}/traefik/bin/traefik", "--configFile=traefik.json")
-    follows(
+    check_updates(
         members,
         lambda number: members.put(**{"traefik/http/middlewares/number/headers/customResponseHeaders/number": str(number)}),
         lambda: header(port))

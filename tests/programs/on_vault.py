@@ -3,8 +3,8 @@
 import http.client
 import json
 
-from cluster import free_ports
-from members import follows
+from harness import free_ports
+from members import check_updates
 
 NEEDS = ["vault"]
 
@@ -22,12 +22,12 @@ class Server:
         self.process = members.run(name, f"{programs}/vault/bin/vault", "server", f"-config={name}.json")
 
     def call(self, method, path, body=None):
-        """The status and the answer. The status is 0 if there is no answer."""
+        """Returns the status and the body. The status is 0 if there is no response."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=20)
         try:
             connection.request(method, f"/v1/{path}", body and json.dumps(body), {"x-vault-token": self.token})
-            answer = connection.getresponse()
-            return answer.status, json.loads(answer.read() or b"{}")
+            response = connection.getresponse()
+            return response.status, json.loads(response.read() or b"{}")
         except (OSError, http.client.HTTPException):
             return 0, {}
         finally:
@@ -35,10 +35,10 @@ class Server:
 
 
 def secret(servers):
-    """The number in the secret, 0 if there is no secret, or None if no server can say."""
-    for status, answer in (one.call("GET", "secret/number") for one in servers):
+    """The number in the secret, 0 if there is no secret, or None if no server responds."""
+    for status, response in (one.call("GET", "secret/number") for one in servers):
         if status in (200, 404):
-            return answer["data"]["number"] if status == 200 else 0
+            return response["data"]["number"] if status == 200 else 0
     return None
 
 
@@ -46,16 +46,16 @@ def test(members, programs):
     servers = [Server(members, programs, name) for name in ("vault-0", "vault-1")]
 
     def until_done(what, servers, *call):
-        """Repeats a call until one of the servers has carried it out."""
+        """Retries a call until it succeeds on one of the servers."""
         return members.until(what, lambda: next((
-            answer or True for status, answer in (one.call(*call) for one in servers) if status in (200, 204)), None))
+            response or True for status, response in (one.call(*call) for one in servers) if status in (200, 204)), None))
 
-    made = until_done("Vault has a key", servers[:1], "POST", "sys/init", {"secret_shares": 1, "secret_threshold": 1})
+    initialized = until_done("Vault is initialized", servers[:1], "POST", "sys/init", {"secret_shares": 1, "secret_threshold": 1})
     for one in servers:
-        one.token = made["root_token"]
-        until_done("Vault is open", [one], "POST", "sys/unseal", {"key": made["keys"][0]})
+        one.token = initialized["root_token"]
+        until_done("Vault is unsealed", [one], "POST", "sys/unseal", {"key": initialized["keys"][0]})
     until_done("secrets can be stored", servers, "POST", "sys/mounts/secret", {"type": "kv"})
-    follows(
+    check_updates(
         members,
         lambda number: until_done(f"store {number}", servers, "POST", "secret/number", {"number": number}),
         lambda: secret(servers))

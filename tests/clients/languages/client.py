@@ -1,4 +1,4 @@
-"""The program that README.md describes, with the client `etcd3`."""
+"""The test that README.md describes, with the client `etcd3`."""
 
 import queue
 import select
@@ -18,17 +18,17 @@ def connect(password="secret", endpoints=ENDPOINTS):
     return etcd3.client(host, port, ca_cert=CA, user=USER, password=password, timeout=10, grpc_options=options)
 
 
-def refusal(call):
-    """The error that a call must end with."""
+def error_of(call):
+    """Returns the error message of a call that must fail."""
     try:
         call()
     except grpc.RpcError as error:
         return error.details()
-    raise AssertionError("it was not refused")
+    raise AssertionError("the call was not rejected")
 
 
 def one_member():
-    wrong = refusal(lambda: connect(password="wrong"))
+    wrong = error_of(lambda: connect(password="wrong"))
     assert wrong == "etcdserver: authentication failed, invalid user ID or password", wrong
     client = connect()
     for key, value in [("b", "2"), ("a", "1")]:
@@ -69,7 +69,7 @@ def one_member():
 
     print("revoke", flush=True)
     sys.stdin.readline()
-    denied = refusal(lambda: client.get(f"{USER}/a"))
+    denied = error_of(lambda: client.get(f"{USER}/a"))
     assert denied == "etcdserver: permission denied", denied
 
 
@@ -78,7 +78,7 @@ def three_members():
     written = 0
 
     def write():
-        """Writes the next key, again and again until it is acknowledged."""
+        """Writes the next key, retrying until it is acknowledged."""
         nonlocal written
         deadline = time.monotonic() + 30
         while True:
@@ -105,14 +105,14 @@ def three_members():
 
     seen = []
     while expected[-1] not in seen:
-        answer = events.get(timeout=30)
-        if isinstance(answer, Exception):
-            # The member was killed. This client leaves it to the program to watch again.
+        response = events.get(timeout=30)
+        if isinstance(response, Exception):
+            # The member was killed. This client does not resume watches by itself.
             client.add_watch_prefix_callback(f"{USER}/", events.put, start_revision=revision + 1)
         else:
-            seen += [event.value for event in answer.events]
-            revision = answer.header.revision
-    # A write that was not acknowledged may have happened, too.
+            seen += [event.value for event in response.events]
+            revision = response.header.revision
+    # A write that was not acknowledged may still have been applied.
     assert list(dict.fromkeys(seen)) == expected
 
 
