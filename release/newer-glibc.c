@@ -1,5 +1,5 @@
-// Functions that glibc 2.17 does not have yet, as system calls. Programs that are linked with this file need no newer one.
-// A kernel without these calls answers ENOSYS, for which the callers are prepared.
+// System call wrappers that glibc 2.17 lacks. Linking this file avoids a dependency on a newer glibc.
+// A kernel without these calls returns ENOSYS, which the callers handle.
 
 #include <sys/syscall.h>
 #include <sys/uio.h>

@@ -6,7 +6,7 @@ section: database
 maintainer: The cored authors <cored@localhost>
 description: |
   Distributed key-value store that speaks the etcd v3 API.
-  The service is not started at once, because the first start decides to which cluster the member belongs:
+  The service is not started automatically, because its first startup determines which cluster the member joins:
   change /etc/cored/cored.env, then run systemctl enable --now cored.
 license: Apache-2.0
 contents:
@@ -30,5 +30,5 @@ scripts:
   postinstall: ../after-install
   preremove: ../before-remove
 rpm:
-  # Otherwise the name of this machine.
+  # The default would leak the build machine's name.
   buildhost: localhost

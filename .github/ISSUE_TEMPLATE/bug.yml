@@ -1,5 +1,5 @@
-name: Something is wrong
-description: An error, a wrong answer, a crash, or something that is slow
+name: Bug report
+description: An error, an incorrect result, a crash, or poor performance
 body:
   - type: markdown
     attributes:
@@ -15,12 +15,12 @@ body:
     id: verdict
     attributes:
       label: What does `coredctl report` print?
-      description: It also writes an archive. Attach it, if you can. It has names, addresses and the ends of logs, but no keys, values or passwords.
+      description: It also writes an archive. Attach it, if you can. It contains names, addresses and recent log lines, but no keys, values or passwords.
       render: text
     validations:
       required: true
   - type: textarea
     id: steps
     attributes:
-      label: How can we see it, too?
+      label: How can we reproduce it?
       description: The commands or the code, from an empty data directory if possible.

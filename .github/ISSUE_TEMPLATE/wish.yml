@@ -1,11 +1,11 @@
-name: Something is missing
-description: A function, an explanation, or a difference to etcd that hinders you
+name: Feature request
+description: A missing feature, missing documentation, or a difference from etcd that blocks you
 body:
   - type: textarea
     id: aim
     attributes:
       label: What do you want to do?
-      description: The aim, not only the function. What do you do today instead?
+      description: Describe the goal, not only the feature. What do you do today instead?
     validations:
       required: true
   - type: textarea

@@ -1,4 +1,4 @@
-# Both scripts say what they need and do. They run the same way on any machine.
+# Both scripts document their requirements and steps. They run the same way on any machine.
 on:
   push:
     branches: [main]

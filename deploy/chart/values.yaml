@@ -1,11 +1,11 @@
-# 1, 3 or 5. It cannot be changed later by this chart, because members must be told of each new one:
+# 1, 3 or 5. The chart cannot resize the cluster later, because each new member needs a membership change:
 # docs/operations/cluster.md.
 members: 3
 
 image:
-  # Push the image of the release to a registry of yours: release/README.md says how.
+  # Push the release image to your own registry; see release/README.md.
   repository: registry.example/cored
-  # By default the version of the chart.
+  # Defaults to the chart's version.
   tag: ""
   pullPolicy: IfNotPresent
 pullSecrets: []
@@ -13,28 +13,28 @@ pullSecrets: []
 # Certificates for clients and between members. Without them, every pod in the cluster can read and write everything.
 tls:
   enabled: true
-  # A secret with ca.crt, tls.crt and tls.key. deploy/README.md has the commands that make it. Empty: the chart makes
-  # certificates for ten years at the first installation, and keeps them later. That needs `helm install`: tools that
-  # only render templates would get new ones each time.
+  # A secret with ca.crt, tls.crt and tls.key. deploy/README.md shows how to create it. If empty, the chart generates
+  # ten-year certificates on first installation and keeps them on upgrades. That needs `helm install`: tools that
+  # only render templates would generate new ones each time.
   secret: ""
-  # Or an issuer of cert-manager that signs them, as { kind: Issuer, name: NAME }. It must have its own authority.
+  # Or a cert-manager issuer, as { kind: Issuer, name: NAME }. It must use a dedicated CA.
   issuer: {}
 
 storage:
   size: 20Gi
-  # Empty for the default class. The logs need a fast disk: below 10 ms for a durable write.
+  # Empty for the default class. The WAL needs a fast disk: below 10 ms for a durable write.
   class: ""
 
-# By default cored uses all CPUs of the node, whatever the limits of the pod are.
+# By default cored uses all CPUs of the node, regardless of the pod's limits.
 cores: 2
 resources:
   requests: { cpu: "2", memory: 2Gi }
   limits: { memory: 2Gi }
 
-# Further flags, for instance ["--auto-compaction-retention=24h"].
+# Extra flags, for example ["--auto-compaction-retention=24h"].
 flags: []
 
-# A newer backup replaces the older one of the same name. So there is always one of the last hour, and one of each of the
+# Each schedule overwrites its previous backup, so the defaults keep one from the last hour and one from each of the
 # last seven days. The volume must have space for nine backups. Restore one with `coredctl snapshot restore`.
 backup:
   enabled: false
@@ -49,9 +49,9 @@ backup:
     sunday: "17 3 * * 0"
   size: 20Gi
   class: ""
-  # If authentication is enabled, the jobs need a user with the role root. With `tls` it has the name in the certificate:
+  # If authentication is enabled, the jobs need a user with the root role. With `tls`, that is the certificate's common name:
   # `coredctl user add cored --no-password` and `coredctl user grant-role cored root`. For another user, give the name of a
-  # secret whose key `user` has NAME:PASSWORD.
+  # secret whose key `user` contains NAME:PASSWORD.
   userSecret: ""
 
 # These need the Prometheus operator; the dashboard needs Grafana's sidecar.

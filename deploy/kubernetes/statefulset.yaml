@@ -1,7 +1,7 @@
-# A cluster of three in Kubernetes. Clients in any namespace reach it at https://cored-client.NAMESPACE.svc:2379.
-# Before `kubectl apply`, replace the image, and make the certificates: README.md has the commands.
+# A three-member cluster in Kubernetes. Clients in any namespace reach it at https://cored-client.NAMESPACE.svc:2379.
+# Before `kubectl apply`, replace the image, and create the certificates: README.md has the commands.
 
-# Gives each member a name: cored-0.cored.NAMESPACE.svc. The members need these names before they are ready.
+# Gives each member a DNS name: cored-0.cored.NAMESPACE.svc. The members need these names before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -27,7 +27,7 @@ spec:
   ports:
     - { name: client, port: 2379 }
 ---
-# When nodes are drained, one member may be away at a time: two of three are a majority.
+# When nodes are drained, at most one member may be down: two of three are a majority.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -45,8 +45,8 @@ metadata:
 spec:
   serviceName: cored
   replicas: 3
-  # The first member is ready when a second one runs, so they must start together. An update still replaces one member
-  # after the other.
+  # No member is ready until a majority runs, so they must start in parallel. Updates still replace one member at
+  # a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: cored }
@@ -55,7 +55,7 @@ spec:
       labels: { app: cored }
     spec:
       automountServiceAccountToken: false
-      # Otherwise Kubernetes sets variables such as CORED_PORT, which cored would take for flags and warn about.
+      # Otherwise Kubernetes sets variables such as CORED_PORT, which cored would interpret as flags and warn about.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -63,7 +63,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        # This profile forbids io_uring. README.md says how to allow it.
+        # This profile blocks io_uring. README.md says how to allow it.
         seccompProfile: { type: RuntimeDefault }
       affinity:
         podAntiAffinity:
@@ -82,7 +82,7 @@ spec:
           command: [cored]
           args:
             - --name=$(POD)
-            # A directory of its own, because Kubernetes opens that of the volume to the group.
+            # A subdirectory, because Kubernetes makes the volume's root accessible to the group.
             - --data-dir=/var/lib/cored/data
             - --initial-cluster=cored-0=https://cored-0.cored.$(NAMESPACE).svc:2380,cored-1=https://cored-1.cored.$(NAMESPACE).svc:2380,cored-2=https://cored-2.cored.$(NAMESPACE).svc:2380
             - --initial-advertise-peer-urls=https://$(POD).cored.$(NAMESPACE).svc:2380
@@ -90,7 +90,7 @@ spec:
             - --peer-cert-file=/etc/cored/tls.crt
             - --peer-key-file=/etc/cored/tls.key
             - --peer-trusted-ca-file=/etc/cored/ca.crt
-            # The same authority signs clients. This name keeps them from connecting as members.
+            # The same CA signs client certificates. Requiring this name keeps clients from connecting as members.
             - --peer-cert-allowed-cn=cored
             - --advertise-client-urls=https://$(POD).cored.$(NAMESPACE).svc:2379
             - --listen-client-urls=https://0.0.0.0:2379
@@ -101,7 +101,7 @@ spec:
             # Probes and Prometheus have no certificate.
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --metrics=extensive
-            # By default cored uses all CPUs of the node, whatever the limits of the pod are.
+            # By default cored uses all CPUs of the node, regardless of the pod's limits.
             - --cores=2
           ports:
             - { name: client, containerPort: 2379 }
@@ -114,7 +114,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
-          # An hour is enough for any start that reads its logs.
+          # Allows an hour for WAL replay at startup.
           startupProbe:
             httpGet: { port: metrics, path: /livez }
             periodSeconds: 5

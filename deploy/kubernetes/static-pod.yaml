@@ -5,8 +5,8 @@
 #       imageRepository: registry.example
 #       imageTag: 0.3.0-root
 #
-# Do not install this file: `kubeadm upgrade` writes the manifest again from the ClusterConfiguration. The move from etcd
-# changes the image there and in your manifest, and keeps the directory /var/lib/etcd. ../README.md has the steps.
+# Do not install this file: `kubeadm upgrade` regenerates the manifest from the ClusterConfiguration. To migrate from etcd,
+# change the image there and in your manifest, and keep the directory /var/lib/etcd. ../README.md has the steps.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -14,13 +14,13 @@ metadata:
   namespace: kube-system
   labels: { component: etcd, tier: control-plane }
   annotations:
-    # kubeadm finds the members by this.
+    # kubeadm discovers the members through this annotation.
     kubeadm.kubernetes.io/etcd.advertise-client-urls: https://10.0.0.1:2379
 spec:
   hostNetwork: true
   priorityClassName: system-node-critical
   securityContext:
-    # This profile forbids io_uring. ../README.md says how to allow it.
+    # This profile blocks io_uring. ../README.md says how to allow it.
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: etcd

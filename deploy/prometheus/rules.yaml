@@ -1,4 +1,4 @@
-# Alerts for cored, as rules of Prometheus. They expect that the scrape job is called cored:
+# Prometheus alerting rules for cored. They assume that the scrape job is named cored:
 #
 #   - job_name: cored
 #     static_configs: [{ targets: ["10.0.0.1:2381", "10.0.0.2:2381", "10.0.0.3:2381"] }]     # --listen-metrics-urls
@@ -12,9 +12,9 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot be reached. Look at its exit code and the end of its log."
+          summary: "{{ $labels.instance }} is unreachable. Check its exit code and the end of its log."
 
-      # Kubernetes removes a pod that is gone from the targets, and so its `up`. The other members still miss it.
+      # Kubernetes drops a deleted pod from the targets, so it has no `up` series. Its peers still report it.
       - alert: CoredMemberNotConnected
         expr: |
           min by (job, namespace, Remote) (
@@ -22,28 +22,28 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Another member has no connection to member {{ $labels.Remote }}. Look whether it runs, and at the network."
+          summary: "A peer has no connection to member {{ $labels.Remote }}. Check that it is running, and check the network."
 
       - alert: CoredNoMembers
         expr: absent(up{job="cored"})
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Prometheus has no member of cored to ask. Look whether they run, and at the scrape job."
+          summary: "Prometheus has no cored targets. Check that the members are running, and check the scrape job."
 
       - alert: CoredNoMajority
         expr: sum by (job, namespace) (up{job="cored"}) <= count by (job, namespace) (up{job="cored"}) / 2
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Only {{ $value }} members can be reached, which is no majority. Nobody can write."
+          summary: "Only {{ $value }} members are reachable, which is not a quorum. All writes fail."
 
       - alert: CoredNoLeader
         expr: etcd_server_has_leader{job="cored"} == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} knows no leader. It cannot write or do linearizable reads."
+          summary: "{{ $labels.instance }} has no leader. It cannot serve writes or linearizable reads."
 
       - alert: CoredLeaderChanges
         expr: max by (job, namespace) (increase(etcd_server_leader_changes_seen_total{job="cored"}[15m])) > 3
@@ -61,9 +61,9 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.grpc_method }} fail on {{ $labels.instance }}."
+          summary: "{{ $value | humanizePercentage }} of {{ $labels.grpc_method }} requests fail on {{ $labels.instance }}."
 
-      # Only with --metrics extensive. The calls that are left out wait on purpose.
+      # Only with --metrics extensive. The excluded methods block by design.
       - alert: CoredRequestsSlow
         expr: |
           histogram_quantile(0.99, sum by (job, namespace, instance, grpc_method, le) (rate(
@@ -72,36 +72,36 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One of a hundred calls of {{ $labels.grpc_method }} on {{ $labels.instance }} takes {{ $value | humanizeDuration }}."
+          summary: "The p99 latency of {{ $labels.grpc_method }} on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
 
       - alert: CoredProposalsFail
         expr: rate(etcd_server_proposals_failed_total{job="cored"}[15m]) > 5
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanize }} writes per second fail on {{ $labels.instance }}: no leader, or no majority."
+          summary: "{{ $value | humanize }} writes per second fail on {{ $labels.instance }}: no leader, or no quorum."
 
       - alert: CoredDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="cored"}[5m])) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One of a hundred durable writes on {{ $labels.instance }} takes {{ $value | humanizeDuration }}."
+          summary: "The p99 latency of WAL syncs on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
 
-      # It fires while the write is still unfinished.
+      # Fires while the write is still in progress.
       - alert: CoredDiskHangs
         expr: cored_wal_unfinished_write_seconds{job="cored"} > 5
         labels: { severity: critical }
         annotations:
-          summary: "A write to the disk of {{ $labels.instance }} has not ended for {{ $value | humanizeDuration }}."
+          summary: "A disk write on {{ $labels.instance }} has been stalled for {{ $value | humanizeDuration }}."
 
-      # The others go on without it, but not without two of three.
+      # A three-member cluster tolerates one full disk, but not two.
       - alert: CoredDiskFull
         expr: cored_disk_full{job="cored"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full. The member ends when its reserve is used up. Free some hundred MiB."
+          summary: "The disk of {{ $labels.instance }} is full. The member exits when its reserve is used up. Free a few hundred MiB."
 
       - alert: CoredMembersFarApart
         expr: |
@@ -109,15 +109,15 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} waits {{ $value | humanizeDuration }} for an answer of member {{ $labels.To }}."
+          summary: "The p99 round-trip time from {{ $labels.instance }} to member {{ $labels.To }} is {{ $value | humanizeDuration }}."
 
-      # The quota counts the bytes in use. The total size has no limit but the disk.
+      # The quota counts the bytes in use. The total size is limited only by the disk.
       - alert: CoredQuotaAlmostReached
         expr: etcd_mvcc_db_total_size_in_use_in_bytes{job="cored"} / (etcd_server_quota_backend_bytes{job="cored"} > 0) > 0.9
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the quota is in use on {{ $labels.instance }}. At 100 % writes are refused."
+          summary: "{{ $value | humanizePercentage }} of the quota is in use on {{ $labels.instance }}. At 100 % writes are rejected."
 
       - alert: CoredQuotaReachedSoon
         expr: |
@@ -126,24 +126,24 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} reaches its quota within four hours if it grows as in the last four."
+          summary: "{{ $labels.instance }} will reach its quota within four hours at its current growth rate."
 
-      # Each member knows the alarms of all.
+      # Every member reports the alarms of all members.
       - alert: CoredNoSpace
         expr: max by (job, namespace, server_id) (etcd_debugging_server_alarms{job="cored", alarm_type="NOSPACE"}) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Member {{ $labels.server_id }} has no space, and writes are refused. Make space. If it was the quota, also disarm the alarm."
+          summary: "Member {{ $labels.server_id }} is out of space, and writes are rejected. Free up space. If it exceeded the quota, also disarm the alarm."
 
       - alert: CoredDataDamaged
         expr: max by (job, namespace, server_id) (etcd_debugging_server_alarms{job="cored", alarm_type="CORRUPT"}) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Member {{ $labels.server_id }} has damaged data, and writes are refused. Its log names file and offset."
+          summary: "Member {{ $labels.server_id }} has corrupt data, and writes are rejected. Its log names the file and offset."
 
       - alert: CoredFilesAlmostUsedUp
         expr: process_open_fds{job="cored"} / process_max_fds{job="cored"} > 0.8
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the open files that it may have. Raise LimitNOFILE."
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptor limit. Raise LimitNOFILE."

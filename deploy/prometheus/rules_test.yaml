@@ -2,7 +2,7 @@
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
-  - name: one of three members is away
+  - name: one of three members is down
     interval: 1m
     input_series:
       - { series: 'up{job="cored", instance="a"}', values: "1x20" }
@@ -14,9 +14,9 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: { severity: warning, job: cored, instance: c }
-            exp_annotations: { summary: c cannot be reached. Look at its exit code and the end of its log. }
+            exp_annotations: { summary: c is unreachable. Check its exit code and the end of its log. }
 
-  - name: two of three members are away
+  - name: two of three members are down
     interval: 1m
     input_series:
       - { series: 'up{job="cored", instance="a"}', values: "1x20" }
@@ -27,7 +27,7 @@ tests:
         eval_time: 5m
         exp_alerts:
           - exp_labels: { severity: critical, job: cored }
-            exp_annotations: { summary: "Only 1 members can be reached, which is no majority. Nobody can write." }
+            exp_annotations: { summary: "Only 1 members are reachable, which is not a quorum. All writes fail." }
 
   - name: one of three members has no target any more, and another one was removed from the cluster
     interval: 1m
@@ -53,7 +53,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: cored, Remote: 3 }
             exp_annotations:
-              summary: Another member has no connection to member 3. Look whether it runs, and at the network.
+              summary: A peer has no connection to member 3. Check that it is running, and check the network.
 
   - name: no member has a target
     interval: 1m
@@ -66,9 +66,9 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: cored }
             exp_annotations:
-              summary: Prometheus has no member of cored to ask. Look whether they run, and at the scrape job.
+              summary: Prometheus has no cored targets. Check that the members are running, and check the scrape job.
 
-  - name: one disk hangs, and another one had a single long write
+  - name: one disk stalls, and another one had a single slow write
     interval: 15s
     input_series:
       - { series: 'cored_wal_unfinished_write_seconds{job="cored", instance="a"}', values: "0x7 10+15x12" }
@@ -78,7 +78,7 @@ tests:
         eval_time: 4m
         exp_alerts:
           - exp_labels: { severity: critical, job: cored, instance: a }
-            exp_annotations: { summary: A write to the disk of a has not ended for 2m 10s. }
+            exp_annotations: { summary: A disk write on a has been stalled for 2m 10s. }
 
   - name: one of two disks is full
     interval: 1m
@@ -92,7 +92,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: cored, instance: b }
             exp_annotations:
-              summary: The disk of b is full. The member ends when its reserve is used up. Free some hundred MiB.
+              summary: The disk of b is full. The member exits when its reserve is used up. Free a few hundred MiB.
 
   - name: the quota counts what is in use, and a negative one is no limit
     interval: 1m
@@ -109,7 +109,7 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: { severity: critical, job: cored, instance: a }
-            exp_annotations: { summary: 95% of the quota is in use on a. At 100 % writes are refused. }
+            exp_annotations: { summary: 95% of the quota is in use on a. At 100 % writes are rejected. }
 
   - name: an alarm that all members report is one alert
     interval: 1m
@@ -123,4 +123,4 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: cored, server_id: cd }
             exp_annotations:
-              summary: Member cd has no space, and writes are refused. Make space. If it was the quota, also disarm the alarm.
+              summary: Member cd is out of space, and writes are rejected. Free up space. If it exceeded the quota, also disarm the alarm.

@@ -1,4 +1,4 @@
-{{/* The names and URLs that several files need. The context is the root, or for "peer" a list of it and a number. */}}
+{{/* Names and URLs shared by several templates. Each takes the root context. */}}
 
 {{- define "labels" -}}
 app.kubernetes.io/name: cored

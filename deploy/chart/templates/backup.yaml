@@ -28,7 +28,7 @@ spec:
     spec:
       backoffLimit: 3
       template:
-        # Without the labels of the members, whose services would select it.
+        # Omits the members' labels, so that their services do not select this pod.
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
@@ -46,7 +46,7 @@ spec:
             - name: backup
               image: {{ include "image" $ }}
               imagePullPolicy: {{ $.Values.image.pullPolicy }}
-              # The file gets its name only when it is complete and checked.
+              # The file is renamed into place only once it is complete and verified.
               command: [coredctl]
               args: [snapshot, save, /backup/{{ $name }}.snap]
               env:

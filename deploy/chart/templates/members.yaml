@@ -10,8 +10,8 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.members }}
-  # The first member is ready when a second one runs, so they must start together. An update still replaces one member
-  # after the other.
+  # No member is ready until a majority runs, so they must start in parallel. Updates still replace one member at
+  # a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}
@@ -20,7 +20,7 @@ spec:
       labels: {{- include "labels" . | nindent 8 }}
     spec:
       automountServiceAccountToken: false
-      # Otherwise Kubernetes sets variables such as CORED_PORT, which cored would take for flags and warn about.
+      # Otherwise Kubernetes sets variables such as CORED_PORT, which cored would interpret as flags and warn about.
       enableServiceLinks: false
       {{- with .Values.pullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
@@ -59,7 +59,7 @@ spec:
           command: [cored]
           args:
             - --name=$(POD)
-            # A directory of its own, because Kubernetes opens that of the volume to the group.
+            # A subdirectory, because Kubernetes makes the volume's root accessible to the group.
             - --data-dir=/var/lib/cored/data
             - --initial-cluster={{ include "members" . }}
             - --initial-cluster-token={{ .Release.Namespace }}/{{ .Release.Name }}
@@ -75,7 +75,7 @@ spec:
             - --peer-cert-file=/etc/cored/tls.crt
             - --peer-key-file=/etc/cored/tls.key
             - --peer-trusted-ca-file=/etc/cored/ca.crt
-            # The same authority signs clients. This name keeps them from connecting as members.
+            # The same CA signs client certificates. Requiring this name keeps clients from connecting as members.
             - --peer-cert-allowed-cn=cored
             {{- end }}
             # Probes and Prometheus have no certificate.
@@ -94,7 +94,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
-          # An hour is enough for any start that reads its logs.
+          # Allows an hour for WAL replay at startup.
           startupProbe:
             httpGet: { port: metrics, path: /livez }
             periodSeconds: 5

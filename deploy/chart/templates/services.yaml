@@ -1,4 +1,4 @@
-# Gives each member a name. The members need these names before they are ready.
+# Gives each member a DNS name. The members need these names before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +24,7 @@ spec:
   ports:
     - { name: client, port: 2379 }
 ---
-# When nodes are drained, one member may be away at a time.
+# When nodes are drained, at most one member may be down.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
