@@ -1,5 +1,5 @@
 #!/bin/bash
-# Measures what takes too long for perf/compare.sh: large stores, checkpoints and compaction under load, little
+# Measures what takes too long for perf/compare.sh: large stores, checkpoints and compaction under load, limited
 # memory, and long runs. Writes a report.
 #
 # Usage: perf/big.sh [--row ROW]… [--cored PATH] [--loadgen PATH] [--etcd-dir DIR] [--quick] [--rounds N] [--seconds N]
@@ -93,7 +93,7 @@ fill() { # server keys [prefix]: writes the keys as fast as possible, then makes
   post "$1" maintenance/defragment > /dev/null
 }
 
-open_puts() { # server row keys: puts at a fixed rate, since a closed loop cannot measure the latency since due
+open_puts() { # server row keys: puts at a fixed rate, since a closed loop would hide queueing delay
   by_loadgen "$1" "$2" put put --rate "$RATE" --clients 2000 --conns 10 --keys "$3" --patience 60s \
     --duration "${SECONDS_EACH}s" --warmup "${WARMUP}s"
 }
@@ -106,7 +106,7 @@ timed_start() { # row directory: time from the start of the process, with empty 
   rm -f "$DIR/first" && mkfifo "$DIR/first"
   start cored "$2" "$ROOT/perf/measure.py" start --port "${CLIENT_PORTS[cored]}" --result-pipe "$DIR/first" "${drop[@]}" --
   read -r numbers < "$DIR/first"
-  # shellcheck disable=SC2086 # several words are meant
+  # shellcheck disable=SC2086 # word splitting is intended
   note "$1" cored $numbers "caches_dropped=${#drop[@]}" "log_mib=${LOG_MIB:-0}"
 }
 
@@ -142,7 +142,7 @@ row_disk() {
   await cored
   fill cored "$DISK_KEYS" disk-
   load cored put --requests $((DISK_KEYS / 2)) --clients 1000 --conns 10 --keys "$DISK_KEYS" > /dev/null
-  # Key names are numbers with eight digits. Delete the last quarter, in parts that one request may delete.
+  # Key names are numbers with eight digits. Delete the last quarter, in batches small enough for one request.
   for ((first = live_keys; first < DISK_KEYS; first += 100000)); do
     post cored kv/deleterange "$(python3 -c "
 import base64
@@ -167,13 +167,13 @@ row_checkpoint() {
     before=$(checkpoints checkpoint)
     open_puts cored checkpoint-without "$CHECKPOINT_KEYS"
     [ "$(checkpoints checkpoint)" = "$before" ] || echo "a checkpoint was made in a window without one" >&2
-    # Puts to random keys change nearly all blocks, so nearly the whole image is written. Start one build after the
-    # other until the measurement ends; the last one ends later.
-    rm -f "$DIR/enough"
-    until [ -e "$DIR/enough" ]; do seconds_of post cored maintenance/defragment; done > "$DIR/builds" &
+    # Puts to random keys change nearly all blocks, so nearly the whole image is written. Build checkpoints back to
+    # back until the measurement is over; the last build finishes after it.
+    rm -f "$DIR/stop"
+    until [ -e "$DIR/stop" ]; do seconds_of post cored maintenance/defragment; done > "$DIR/builds" &
     builder=$!
     open_puts cored checkpoint-during "$CHECKPOINT_KEYS"
-    touch "$DIR/enough"
+    touch "$DIR/stop"
     wait "$builder"
     note checkpoint-builds cored "builds=$(wc -l < "$DIR/builds")" "build_s=$(head -n 1 "$DIR/builds")" \
       "image_mib=$(settled_mib "$DIR/cored-checkpoint/member/checkpoint")"
@@ -195,7 +195,7 @@ row_compaction() {
       # Background work of these puts, such as a checkpoint, must not be measured.
       settled_mib "$DIR/$server-compaction" > /dev/null
       open_puts "$server" compaction-before 100000
-      # Ask before the measurement starts, since this costs CPU.
+      # Read the revision before the measurement starts, since this costs CPU.
       revision=$(revision "$server")
       {
         sleep "$WARMUP"
@@ -229,11 +229,11 @@ make_group() {
 clean_up() { [ ! -d "${GROUP:-/nowhere}" ] || rmdir "$GROUP"; }
 
 start_in_group() { # directory
-  # shellcheck disable=SC2016 # the inner shell's
+  # shellcheck disable=SC2016 # expanded by the inner shell
   start cored "$1" bash -c 'echo $$ > "$0/cgroup.procs" && exec "$@"' "$GROUP"
 }
 
-# Notes whether the server has survived the limit. A server that has ended has no keys.
+# Records whether the server survived the limit. If it exited, the key count is 0.
 note_group() { # row
   local alive=0 keys=0
   if kill -0 "${PIDS[cored]}" 2> /dev/null; then
@@ -254,21 +254,21 @@ row_memory() {
   await cored
   fill cored "$MEMORY_KEYS" memory-
   stop cored
-  # Pages that are cached already do not count for the group, so drop them.
+  # Pages that are cached already are not charged to the cgroup, so drop them.
   sync
   echo 3 > /proc/sys/vm/drop_caches
   start_in_group memory
   await cored || true
-  few memory-get range range
-  few memory-put put put
-  few memory-mix all mix --mix put=50,range=50
+  memory_load memory-get range range
+  memory_load memory-put put put
+  memory_load memory-mix all mix --mix put=50,range=50
   note_group memory-served
   stop cored KILL
   rm -rf "$DIR/cored-memory"
   clean_up
 }
 
-few() { # row kind arguments…
+memory_load() { # row kind arguments…
   by_loadgen cored "$@" --keys "$MEMORY_KEYS" --clients 50 --conns 10 --patience 60s --duration "$((2 * SECONDS_EACH))s"
 }
 
@@ -279,16 +279,16 @@ row_memory-fill() {
   choose_ports cored
   start_in_group memory
   await cored
-  # If the server was killed, the report says so, and the next row begins.
+  # If the server was killed, the report shows it, and the next row still runs.
   fill cored "$MEMORY_KEYS" memory-within- || true
-  few memory-within-get range range
+  memory_load memory-within-get range range
   note_group memory-filled
   stop cored KILL
   rm -rf "$DIR/cored-memory"
   clean_up
 }
 
-# All kinds of load for a long time: acknowledged data must stay, and memory and disk use must not grow.
+# All kinds of load for a long time: no acknowledged write may be lost, and memory and disk use must not grow.
 row_soak() {
   local seconds=$((MINUTES * 60)) jobs=()
   local CORED_FLAGS="$CORED_FLAGS --checkpoint-wal-bytes 33554432 --auto-compaction-retention 1m"

@@ -57,9 +57,9 @@ def start(found):
     dropped = all(line.get("caches_dropped") for (row, _), rounds in found.lines.items()
                   if row.endswith(("-clean", "-killed")) for line in rounds.values())
     yield from [
-        "## Start", "",
-        "Time from the start of the process to the answer to its first linearizable read, and its memory then. The kernel's caches "
-        f"{'were empty, except for the program itself' if dropped else '**were not dropped**'}. "
+        "## Startup", "",
+        "Time from the start of the process to its first linearizable read, and its memory at that point. The kernel's caches "
+        f"{'were empty, except for the binary itself' if dropped else '**were not dropped**'}. "
         f"The goal for RSS is {number(START_RSS_MIB)} MiB (400 MB).", ""]
     yield from table(["", "log MiB", "first read s", "RSS MiB", "of it anonymous", "goal s", "met"], rows)
 
@@ -82,8 +82,8 @@ LATENCIES = [("p50_ms", "p50 ms"), ("p90_ms", "p90"), ("p99_ms", "p99"), ("p999_
 
 
 def windows(found, before, during, goal, servers=("etcd", "cored"), after=None):
-    """Latencies of alternating measurements without and with the disturbance, and the ratio within each round: to the one
-    before, or to the mean of those before and after, so that a disk that becomes slower does not change the ratio."""
+    """Latencies with and without the background work, and their ratio within each round. The baseline is the preceding
+    measurement, or the mean of the preceding and the following one, which cancels out a disk that is slowing down."""
     rows = []
     for server in servers:
         if not found.lines.get((before, server)):
@@ -96,13 +96,13 @@ def windows(found, before, during, goal, servers=("etcd", "cored"), after=None):
         for name, _ in LATENCIES:
             without, with_ = found.each(before, server, name), found.each(during, server, name)
             if after is not None:
-                behind = found.each(after, server, name)
-                without = {r: (without[r] + behind[r]) / 2 for r in without.keys() & behind.keys()}
+                following = found.each(after, server, name)
+                without = {r: (without[r] + following[r]) / 2 for r in without.keys() & following.keys()}
             ratios.append([with_[r] / without[r] for r in without.keys() & with_.keys() if without[r]])
         p99 = statistics.median(ratios[2]) if ratios[2] else None
         met = "" if server == "etcd" or p99 is None else verdict(p99 <= goal)
         rows.append([f"{server}, ratio", "", *map(spread, ratios), met])
-    header = ["", "a second", *(label for _, label in LATENCIES), f"p99 ≤ {goal} ×"]
+    header = ["", "per second", *(label for _, label in LATENCIES), f"p99 ≤ {goal} ×"]
     yield from table(header, rows)
 
 
@@ -114,7 +114,7 @@ def checkpoint(found):
         "## Puts while a checkpoint is built", "",
         f"The image has {spread(values(found, 'checkpoint-builds', 'image_mib'))} MiB, and a build took "
         f"{spread(values(found, 'checkpoint-builds', 'build_s'))} s. In the measurements \"with\", a build was always running. "
-        "Open loop, latency since due; medians over the measurements and their range.", ""]
+        "Open loop, latency from scheduled time; medians over the measurements and their range.", ""]
     yield from windows(found, "checkpoint-without", "checkpoint-during", CHECKPOINT_RATIO)
 
 
@@ -126,13 +126,13 @@ def compaction(found):
     yield from [
         "## Puts while history is compacted", "",
         f"The measurements \"with\" begin with the compaction of everything written since the last one. It took: {', '.join(took)}. "
-        "Open loop, latency since due.", ""]
+        "Open loop, latency from scheduled time.", ""]
     yield from windows(found, "compaction-before", "compaction-during", COMPACTION_RATIO, after="compaction-after")
 
 
 def memory(found):
     names = {"memory-get": "gets, 50 clients", "memory-put": "puts, 50 clients", "memory-mix": "both, 50 clients",
-             "memory-within-fill": "filled within the limit", "memory-within-get": "gets then"}
+             "memory-within-fill": "filled within the limit", "memory-within-get": "gets after that"}
     rows = []
     for row, label in names.items():
         line = found.lines.get((row, "cored"), {}).get(1)
@@ -141,14 +141,14 @@ def memory(found):
                          number(line.get("failed")), number(line.get("rss_mib")), line.get("error", "")])
     if not rows:
         return
-    yield from ["## Little memory", ""]
+    yield from ["## Limited memory", ""]
     for row, label in (("memory-served", "filled without a limit, served within"), ("memory-filled", "filled within")):
         line = found.lines.get((row, "cored"), {}).get(1)
         if line is not None:
             yield (f"- {label}: {'alive' if line['alive'] else '**dead**'}, {line['oom_kills']:.0f} times killed for lack of memory, "
                    f"{line['keys']:,.0f} keys; at most {line['peak_mib']:.0f} MiB of {line['limit_mib']:.0f}, including the page cache")
     yield ""
-    yield from table(["", "a second", "p50 ms", "p99", "failed", "RSS MiB", ""], rows)
+    yield from table(["", "per second", "p50 ms", "p99", "failed", "RSS MiB", ""], rows)
 
 
 def soak(found):
@@ -171,7 +171,7 @@ def soak(found):
         f"{made.get('checkpoints', 0):.0f} checkpoints were made; revision {made.get('revision', 0):,.0f}, compacted up to "
         f"{made.get('compacted', 0):,.0f}. Lowest and highest value of each quarter. Flat means that the highest value of the last quarter "
         f"is at most {SOAK_RATIO} times that of the second.", ""]
-    yield from table(["", "first", "second", "third", "last quarter", "last by second", "flat"], rows)
+    yield from table(["", "first", "second", "third", "last quarter", "last / second", "flat"], rows)
     yield from soak_checks(found)
     yield ""
 
@@ -180,7 +180,7 @@ def soak_checks(found):
     line = lambda row: found.lines.get((row, "cored"), {}).get(1, {})
     mix, watch, leases, verify = (line("soak-" + name) for name in ("mix", "watch", "leases", "verify"))
     if "verify_keys" in mix:
-        yield (f"- {mix['ops']:,} requests at {number(mix['ops_per_s'])} a second, p99 {number(mix['p99_ms'])} ms; of "
+        yield (f"- {mix['ops']:,} requests at {number(mix['ops_per_s'])} per second, p99 {number(mix['p99_ms'])} ms; of "
                f"{mix['verify_keys']:,} keys read back {mix['verify_lost']} lost, {mix['verify_wrong']} wrong, "
                f"{mix['verify_out_of_order']} acknowledgements out of order")
     if "watch_events" in watch:

@@ -16,7 +16,7 @@
 #   --keep            do not delete the data
 #
 # Both servers run all the time, but only one has load. They alternate every few seconds, so other load on the machine
-# affects both. The ratio within a round counts. h2load (Debian: nghttp2-client) is used if it is installed.
+# affects both. Compare the ratios within a round. h2load (Debian: nghttp2-client) is used if it is installed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 ROOT=$PWD
@@ -121,7 +121,7 @@ round() {
   both timed keepalive lease-keepalive lease-keepalive --clients 1000 --conns 100
   both by_h2load json-put /v3/kv/put json-put "${JSON[@]}"
   both timed watch-rate event watch --watchers 1000 --streams 10 --rate 300 --clients 50 --conns 10
-  # A fixed number of puts at full speed. They are faster than their 1,000 events each, so the row ends when every
+  # A fixed number of puts at full speed. Each causes 1,000 events, which lag behind, so the row finishes when every
   # watcher has received all events.
   both by_loadgen watch-most event watch --requests $((SECONDS_EACH * 600)) --patience 120s \
     --watchers 1000 --streams 10 --clients 10 --conns 10
@@ -134,7 +134,7 @@ syncs() {
 }
 
 # etcd's client library and load tool. It matters more that they work than how fast they are.
-own_tool() {
+etcd_benchmark() {
   local total=$((SECONDS_EACH * 5000))
   both by_benchmark benchmark-put put --total $total --key-size 8 --val-size 256 --key-space-size 100000
   both by_benchmark benchmark-range range 00000001 --total $total
@@ -156,7 +156,7 @@ kill_under_load() { # server
 }
 
 million() { # server
-  local server=$1 begun
+  local server=$1 started
   choose_ports "$server"
   start "$server" million
   await "$server"
@@ -166,10 +166,10 @@ million() { # server
   by_loadgen "$server" range-limit range range --requests "$LIMITED" --duration 30s --clients 1 \
     --keys "$KEYS" --range-keys "$KEYS" --limit 10
   stop "$server" KILL
-  begun=$(date +%s%N)
+  started=$(date +%s%N)
   start "$server" million
   await "$server"
-  note start "$server" "start_s=$(python3 -c "print(($(date +%s%N) - $begun) / 1e9)")"
+  note start "$server" "start_s=$(python3 -c "print(($(date +%s%N) - $started) / 1e9)")"
   by_loadgen "$server" count-after-start range range --requests 1 --clients 1 --keys "$KEYS" \
     --range-keys "$KEYS" --count-only
   stop "$server" KILL
@@ -184,7 +184,7 @@ for ROUND in $(seq "$ROUNDS"); do
 done
 ROUND=1
 syncs
-own_tool
+etcd_benchmark
 both kill_under_load
 for server in etcd cored; do stop $server; rm -rf "$DIR/$server-main"; done
 for ROUND in $(seq "$((ROUNDS > 1 ? 2 : 1))"); do

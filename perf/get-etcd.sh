@@ -3,14 +3,14 @@
 #
 # Usage: perf/get-etcd.sh DIR
 #
-# Needs only Go and a module proxy. Programs that exist in DIR are kept. Takes about four minutes on two cores.
+# Needs only Go and a module proxy. Existing binaries in DIR are kept. Takes about four minutes on two cores.
 #
-# `go install module@version` refuses modules with `replace` directives, and all modules of etcd have them. If they
+# `go install module@version` rejects modules with `replace` directives, and all modules of etcd have them. If they
 # are dependencies of a module of our own, Go ignores these directives, and the commands can be built.
 set -euo pipefail
 
 VERSION=v3.7.3
-# The newest release whose root module, which contains the tool, is complete on the proxy.
+# The latest release whose root module, which contains the tool, is complete on the proxy.
 BENCHMARK_VERSION=v3.6.8
 
 mkdir -p "${1:?usage: get-etcd.sh DIR}"
@@ -18,25 +18,25 @@ OUT=$(cd "$1" && pwd)
 WORK=$(mktemp -d)
 trap 'rm -rf "$WORK"' EXIT
 
-build() { # program module version package
-  local program=$1 module=$2 version=$3 package=$4
-  if [ -x "$OUT/$program" ]; then
-    echo "$program: kept"
+build() { # binary module version package
+  local binary=$1 module=$2 version=$3 package=$4
+  if [ -x "$OUT/$binary" ]; then
+    echo "$binary: kept"
     return
   fi
-  echo "$program: building $package $version"
-  mkdir -p "$WORK/$program/nothing"
-  cd "$WORK/$program"
+  echo "$binary: building $package $version"
+  mkdir -p "$WORK/$binary/nothing"
+  cd "$WORK/$binary"
   printf 'module go.etcd.io/etcd/tests/v3\n' > nothing/go.mod
-  go mod init "$program" 2> /dev/null
+  go mod init "$binary" 2> /dev/null
   # etcd's modules require its tests, which are not published. Nothing that we build uses them, so an empty module is
   # enough.
   go mod edit -replace go.etcd.io/etcd/tests/v3=./nothing -require "$module@$version"
-  if ! go build -mod=mod -trimpath -o "$OUT/$program.new" "$package" > log 2>&1; then
+  if ! go build -mod=mod -trimpath -o "$OUT/$binary.new" "$package" > log 2>&1; then
     tail -n 20 log >&2
     return 1
   fi
-  mv "$OUT/$program.new" "$OUT/$program"
+  mv "$OUT/$binary.new" "$OUT/$binary"
 }
 
 build etcd go.etcd.io/etcd/server/v3 "$VERSION" go.etcd.io/etcd/server/v3

@@ -38,21 +38,21 @@ LOADGEN=$(absolute "$LOADGEN")
 REPORT=${REPORT:-perf/reports/$(date +%Y-%m-%d-%H%M)-io.md}
 begin
 
-WAYS=(uring threads epoll+uring)
-for way in "${WAYS[@]}"; do
-  choose_ports "$way"
-  # shellcheck disable=SC2034 # for start
-  CORED_FLAGS="--io $way"
-  start "$way" main
-  await "$way"
-  load "$way" fill --clients 16 --keys 10000
+BACKENDS=(uring threads epoll+uring)
+for backend in "${BACKENDS[@]}"; do
+  choose_ports "$backend"
+  # shellcheck disable=SC2034 # used by start
+  CORED_FLAGS="--io $backend"
+  start "$backend" main
+  await "$backend"
+  load "$backend" fill --clients 16 --keys 10000
 done
 
 # In three rounds, each value is first, second and third once.
 row() { # row kind arguments…
-  local turn
-  for turn in 0 1 2; do
-    by_loadgen "${WAYS[(turn + ROUND) % 3]}" "$@" --keys 10000 --duration "${SECONDS_EACH}s" --warmup "${WARMUP}s"
+  local offset
+  for offset in 0 1 2; do
+    by_loadgen "${BACKENDS[(offset + ROUND) % 3]}" "$@" --keys 10000 --duration "${SECONDS_EACH}s" --warmup "${WARMUP}s"
   done
 }
 

@@ -7,7 +7,7 @@ import statistics
 
 from report import COLUMNS, Measurements, facts, number, table
 
-WAYS = {
+BACKENDS = {
     "uring": "io_uring for all",
     "threads": "epoll, threads write the log",
     "epoll+uring": "epoll, io_uring writes the log",
@@ -24,9 +24,9 @@ GOALS = [
 ]
 
 
-def ratio(found, row, way, name):
+def ratio(found, row, backend, name):
     """The median of the ratios within a round."""
-    uring, other = (found.each(row, each, name) for each in ("uring", way))
+    uring, other = (found.each(row, each, name) for each in ("uring", backend))
     ratios = [other[r] / uring[r] for r in uring.keys() & other.keys() if uring[r]]
     return statistics.median(ratios) if ratios else None
 
@@ -35,16 +35,16 @@ def goals(found):
     for row, name, label, goal in GOALS:
         reached = ratio(found, row, "threads", name)
         verdict = "not measured" if reached is None else "yes" if reached <= goal else "**no**"
-        medians = [number(found.median(row, way, name)) for way in WAYS]
+        medians = [number(found.median(row, backend, name)) for backend in BACKENDS]
         yield [label, *medians, number(reached), f"≤ {goal} ×", verdict]
 
 
 def details(found):
     for row, label in ROWS.items():
-        for way, described in WAYS.items():
-            yield [label, described, *(number(found.median(row, way, name)) for name, _ in COLUMNS)]
-            if way != "uring":
-                yield ["", "ratio", *(number(ratio(found, row, way, name)) for name, _ in COLUMNS[:-2]), "", ""]
+        for backend, described in BACKENDS.items():
+            yield [label, described, *(number(found.median(row, backend, name)) for name, _ in COLUMNS)]
+            if backend != "uring":
+                yield ["", "ratio", *(number(ratio(found, row, backend, name)) for name, _ in COLUMNS[:-2]), "", ""]
 
 
 def main():
@@ -60,7 +60,7 @@ def main():
     out = [f"# cored with and without io_uring, {datetime.date.today()}", "", *facts(options), "",
            "Keys of 8 bytes, values of 256 bytes. Medians over the rounds. A ratio is the median of the ratios to io_uring within each round.",
            "CPU is that of the server per operation; \"foreign\" is the CPU use of all other processes except the load tool.", "", "## Goals", ""]
-    out += table(["", *WAYS, "threads : uring", "goal", "met"], goals(found))
+    out += table(["", *BACKENDS, "threads : uring", "goal", "met"], goals(found))
     out += ["## All rows", ""]
     out += table(["load", "`--io`", *(label for _, label in COLUMNS)], details(found))
     out += ["## Problems", "", *(f"- {problem}" for problem in [*found.problems()] or ["none"]), ""]

@@ -14,7 +14,7 @@ from collections import defaultdict
 # Rows in the order of the report, with their labels.
 ROWS = {
     "put-1": "put, 1 client",
-    "put-rate": "put, 1,000 a second (Poisson, latency since due)",
+    "put-rate": "put, 1,000 a second (Poisson, latency from scheduled time)",
     "put-1000": "put, 1,000 clients on 100 connections",
     "put-h2load": "put, h2load, 10 connections × 100 streams",
     "range-1": "range of 1 key, 1 client",
@@ -25,7 +25,7 @@ ROWS = {
     "keepalive": "lease keepalive, 1,000 clients",
     "json-put": "JSON put, h2load, HTTP/1.1, 100 connections",
     "watch-rate": "events to 1,000 watchers of one key, 300 puts a second",
-    "watch-most": "events to 1,000 watchers of one key, 600 puts for each second of a row as fast as they go",
+    "watch-most": "events to 1,000 watchers of one key, a fixed number of puts at full speed",
     "benchmark-put": "etcd's benchmark: put, 1,000 clients",
     "benchmark-range": "etcd's benchmark: range, 1,000 clients",
     "benchmark-txn": "etcd's benchmark: txn of 4 puts, 1,000 clients",
@@ -176,7 +176,7 @@ def survived(found):
 
 
 def checks(found):
-    """Rows in which h2load counted failed requests as answers: each put creates a revision, and no read does."""
+    """Rows in which h2load counted failed requests as successes: each put creates a revision, and no read does."""
     for row in ("put-h2load", "json-put", "range-h2load"):
         for server in ("etcd", "cored"):
             for number_, line in sorted(found.lines.get((row, server), {}).items()):
@@ -186,18 +186,18 @@ def checks(found):
                 made = check["revisions"]
                 right = made == 0 if row == "range-h2load" else made >= line["ops"]
                 if not right:
-                    yield f"{row}, {server}, round {number_}: {line['ops']} answers, {made:.0f} revisions"
+                    yield f"{row}, {server}, round {number_}: {line['ops']} responses, {made:.0f} revisions"
 
 
 def counts(found, keys):
-    """Servers that lack keys after they were killed."""
+    """Servers that lost keys when they were killed."""
     for server in ("etcd", "cored"):
         for number_, line in sorted(found.lines.get(("count-after-start", server), {}).items()):
             if "keys" in line and line["keys"] != keys:
                 yield f"count-after-start, {server}, round {number_}: {line['keys']:,} of {keys:,} keys"
 
 
-def said_by(*command):
+def output_of(*command):
     try:
         done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=10)
         return done.stdout.strip()
@@ -207,16 +207,16 @@ def said_by(*command):
 
 def commit():
     git = ["git", "-C", os.path.dirname(os.path.abspath(__file__))]
-    changed = said_by(*git, "status", "--porcelain", "--untracked-files=no")
-    return said_by(*git, "rev-parse", "--short", "HEAD") + (" with changes" if changed else "")
+    changed = output_of(*git, "status", "--porcelain", "--untracked-files=no")
+    return output_of(*git, "rev-parse", "--short", "HEAD") + (" with changes" if changed else "")
 
 
 def facts(options):
     with open("/proc/cpuinfo") as file:
         model = re.search(r"model name\s*: (.*)", file.read())
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-    disk = said_by("findmnt", "-n", "-o", "FSTYPE,SOURCE,OPTIONS", "-T", options.dir)
-    version = lambda program: (said_by(program, "--version").splitlines() or ["?"])
+    disk = output_of("findmnt", "-n", "-o", "FSTYPE,SOURCE,OPTIONS", "-T", options.dir)
+    version = lambda binary: (output_of(binary, "--version").splitlines() or ["?"])
     yield f"- {os.cpu_count()} × {model[1] if model else platform.machine()}, {memory_gib:.0f} GiB, Linux {platform.release()}"
     yield f"- data on {' '.join(disk.split()) or '?'}"
     if options.etcd:
@@ -249,7 +249,7 @@ def main():
             "counts only as a write).", ""]
     out += table(["load", "acknowledged", "flushes", "writes", "flushes each", "writes each", "MiB written", "idle flushes/s"],
                  syncs(found))
-    out += ["## Killed under load (kill -9), started again", "", *survived(found), ""]
+    out += ["## Killed under load (kill -9), then restarted", "", *survived(found), ""]
     problems = [*found.problems(), *checks(found), *counts(found, options.keys)]
     out += ["## Problems", "", *(f"- {problem}" for problem in problems or ["none"]), ""]
     print("\n".join(out), end="")

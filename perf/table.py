@@ -101,15 +101,15 @@ def table():
     return "\n".join(lines) + f"\n\n{conditions}\n"
 
 
-def measure(given):
-    common = ["--etcd-dir", given.etcd_dir.absolute(), "--rounds", given.rounds, "--seconds", given.seconds]
+def measure(options):
+    common = ["--etcd-dir", options.etcd_dir.absolute(), "--rounds", options.rounds, "--seconds", options.seconds]
     for flag in ("cored", "loadgen"):
-        if getattr(given, flag):
-            common += [f"--{flag}", getattr(given, flag).absolute()]
+        if getattr(options, flag):
+            common += [f"--{flag}", getattr(options, flag).absolute()]
     # Reports quote their command line, so keep paths inside the repository relative.
     common = [str(word).removeprefix(f"{ROOT}/") for word in common]
-    subprocess.run(["perf/compare.sh", *common, "--keys", given.keys], cwd=ROOT, check=True)
-    subprocess.run(["perf/cluster.py", *common, "--kills", given.kills], cwd=ROOT, check=True)
+    subprocess.run(["perf/compare.sh", *common, "--keys", options.keys], cwd=ROOT, check=True)
+    subprocess.run(["perf/cluster.py", *common, "--kills", options.kills], cwd=ROOT, check=True)
     for kind in (SINGLE, CLUSTER):
         for superseded in reports(kind)[:-1]:
             superseded.unlink()
@@ -122,13 +122,13 @@ def main():
         parser.add_argument(f"--{flag}", type=pathlib.Path)
     for flag, default in (("rounds", "3"), ("seconds", "5"), ("kills", "5"), ("keys", "100000")):
         parser.add_argument(f"--{flag}", default=default)
-    given = parser.parse_args()
-    if given.etcd_dir:
-        measure(given)
+    options = parser.parse_args()
+    if options.etcd_dir:
+        measure(options)
     readme = ROOT / "README.md"
     before, rest = readme.read_text().split(BEGIN)
     found, after = rest.split(END)
-    if not given.check:
+    if not options.check:
         readme.write_text(before + BEGIN + table() + END + after)
     elif found != table():
         sys.exit("the README's table does not match the latest reports: run perf/table.py")
