@@ -21,7 +21,7 @@ func session(t *testing.T, ttl int) *concurrency.Session {
 }
 
 func TestMutexExcludes(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	var inside, worst, entries atomic.Int64
 	var all sync.WaitGroup
 	for range 8 {
@@ -29,7 +29,7 @@ func TestMutexExcludes(t *testing.T) {
 		all.Go(func() {
 			mutex := concurrency.NewMutex(s, at+"lock")
 			for range 5 {
-				if err := mutex.Lock(soon(t)); err != nil {
+				if err := mutex.Lock(callContext(t)); err != nil {
 					t.Error(err)
 					return
 				}
@@ -38,7 +38,7 @@ func TestMutexExcludes(t *testing.T) {
 				}
 				entries.Add(1)
 				inside.Add(-1)
-				if err := mutex.Unlock(soon(t)); err != nil {
+				if err := mutex.Unlock(callContext(t)); err != nil {
 					t.Error(err)
 				}
 			}
@@ -46,40 +46,40 @@ func TestMutexExcludes(t *testing.T) {
 	}
 	all.Wait()
 	equal(t, "entries", entries.Load(), 40)
-	equal(t, "holders at once", worst.Load(), 1)
+	equal(t, "concurrent holders", worst.Load(), 1)
 }
 
 func TestMutexTryLock(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	one, two := concurrency.NewMutex(session(t, 30), at+"lock"), concurrency.NewMutex(session(t, 30), at+"lock")
-	if err := one.TryLock(soon(t)); err != nil {
+	if err := one.TryLock(callContext(t)); err != nil {
 		t.Fatal(err)
 	}
-	equal(t, "taken", two.TryLock(soon(t)), concurrency.ErrLocked)
-	if err := one.Unlock(soon(t)); err != nil {
+	equal(t, "taken", two.TryLock(callContext(t)), concurrency.ErrLocked)
+	if err := one.Unlock(callContext(t)); err != nil {
 		t.Fatal(err)
 	}
-	if err := two.TryLock(soon(t)); err != nil {
+	if err := two.TryLock(callContext(t)); err != nil {
 		t.Fatal(err)
 	}
 }
 
 // If the holder of a lock dies, the next client gets the lock when the lease expires.
-func TestMutexPassesOnWhenItsHolderDies(t *testing.T) {
-	at := place(t)
+func TestMutexIsReleasedWhenItsHolderDies(t *testing.T) {
+	at := keyPrefix(t)
 	dead := session(t, 2)
-	if err := concurrency.NewMutex(dead, at+"lock").Lock(soon(t)); err != nil {
+	if err := concurrency.NewMutex(dead, at+"lock").Lock(callContext(t)); err != nil {
 		t.Fatal(err)
 	}
 	dead.Orphan()
-	if err := concurrency.NewMutex(session(t, 30), at+"lock").Lock(soon(t)); err != nil {
+	if err := concurrency.NewMutex(session(t, 30), at+"lock").Lock(callContext(t)); err != nil {
 		t.Fatal(err)
 	}
 }
 
 func TestElection(t *testing.T) {
-	at := place(t)
-	ctx := soon(t)
+	at := keyPrefix(t)
+	ctx := callContext(t)
 	first, second := concurrency.NewElection(session(t, 30), at+"e"), concurrency.NewElection(session(t, 30), at+"e")
 	_, err := first.Leader(ctx)
 	equal(t, "nobody", err, concurrency.ErrElectionNoLeader)
@@ -96,7 +96,7 @@ func TestElection(t *testing.T) {
 	equal(t, "observed", string((<-observed).Kvs[0].Value), "one again")
 	select {
 	case err := <-elected:
-		t.Fatal("two leaders at once: ", err)
+		t.Fatal("two concurrent leaders: ", err)
 	case <-time.After(50 * time.Millisecond):
 	}
 	if err := first.Resign(ctx); err != nil {
@@ -113,7 +113,7 @@ func TestElection(t *testing.T) {
 func TestSTM(t *testing.T) {
 	for _, level := range []concurrency.Isolation{concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads} {
 		t.Run(fmt.Sprint(level), func(t *testing.T) {
-			at := place(t)
+			at := keyPrefix(t)
 			const accounts = 5
 			for i := range accounts {
 				put(t, fmt.Sprint(at, i), "100")
@@ -132,7 +132,7 @@ func TestSTM(t *testing.T) {
 							s.Put(from, strconv.Itoa(have-7))
 							s.Put(to, strconv.Itoa(other+7))
 							return nil
-						}, concurrency.WithIsolation(level), concurrency.WithAbortContext(soon(t)))
+						}, concurrency.WithIsolation(level), concurrency.WithAbortContext(callContext(t)))
 						if err != nil {
 							t.Error(err)
 						}
@@ -152,19 +152,19 @@ func TestSTM(t *testing.T) {
 
 // Several clients increment a counter with compare-and-set. No increment may be lost.
 func TestCompareAndSet(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	put(t, at+"n", "0")
 	var all sync.WaitGroup
 	for range 4 {
 		all.Go(func() {
 			for done := 0; done < 25; {
-				have, err := client.Get(soon(t), at+"n")
+				have, err := client.Get(callContext(t), at+"n")
 				if err != nil {
 					t.Error(err)
 					return
 				}
 				n, _ := strconv.Atoi(string(have.Kvs[0].Value))
-				set, err := client.Txn(soon(t)).
+				set, err := client.Txn(callContext(t)).
 					If(clientv3.Compare(clientv3.ModRevision(at+"n"), "=", have.Kvs[0].ModRevision)).
 					Then(clientv3.OpPut(at+"n", strconv.Itoa(n+1))).Commit()
 				if err != nil {

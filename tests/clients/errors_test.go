@@ -13,12 +13,12 @@ import (
 
 // The code and text of every error that a member without authentication, alarms and quota returns.
 func TestErrors(t *testing.T) {
-	at := place(t)
-	base := five(t, at)
-	must(kv.Compact(soon(t), &pb.CompactionRequest{Revision: base + 3}))(t)
+	at := keyPrefix(t)
+	base := putFive(t, at)
+	must(kv.Compact(callContext(t), &pb.CompactionRequest{Revision: base + 3}))(t)
 	grant(t, 600, 7003)
 	key := []byte(at + "a")
-	ctx := soon(t)
+	ctx := callContext(t)
 	rng := func(r *pb.RangeRequest) func() error {
 		return func() error { _, err := kv.Range(ctx, r); return err }
 	}
@@ -84,7 +84,7 @@ func TestErrors(t *testing.T) {
 		{"txn: range without key", then(opGet(&pb.RangeRequest{})), codes.InvalidArgument, emptyKey},
 		{"txn: put without key", then(opPut("", "v")), codes.InvalidArgument, emptyKey},
 		{"txn: delete without key", then(opDelete("", "")), codes.InvalidArgument, emptyKey},
-		{"txn: an operation that is none", then(&pb.RequestOp{}), codes.InvalidArgument, notFound},
+		{"txn: an empty operation", then(&pb.RequestOp{}), codes.InvalidArgument, notFound},
 		{"txn: else branch is checked too", txns(&pb.TxnRequest{Failure: []*pb.RequestOp{opPut("", "v")}}), codes.InvalidArgument, emptyKey},
 		{"txn: sort", then(opGet(&pb.RangeRequest{Key: key, SortOrder: 7})), codes.InvalidArgument, badSort},
 		{"txn: 129 operations", then(repeat(129)...), codes.InvalidArgument, tooMany},
@@ -96,13 +96,13 @@ func TestErrors(t *testing.T) {
 			return compares
 		}()}), codes.InvalidArgument, tooMany},
 		{"txn: 129 operations come before an empty key", then(append(repeat(128), opPut("", ""))...), codes.InvalidArgument, tooMany},
-		{"txn: nested has the rest", then(append(repeat(99), opTxn(&pb.TxnRequest{Success: repeat(29)}))...), codes.InvalidArgument, tooMany},
+		{"txn: nested operations count toward the limit", then(append(repeat(99), opTxn(&pb.TxnRequest{Success: repeat(29)}))...), codes.InvalidArgument, tooMany},
 		{"txn: duplicate", then(opPut(at+"a", "1"), opPut(at+"a", "1")), codes.InvalidArgument, "etcdserver: duplicate key given in txn request"},
 		{"txn: duplicate in a branch that would not run", txns(&pb.TxnRequest{Failure: []*pb.RequestOp{opPut(at+"a", "1"), opPut(at+"a", "1")}}), codes.InvalidArgument, "etcdserver: duplicate key given in txn request"},
 		{"txn: compacted inside", then(opPut(at+"a", "1"), opGet(&pb.RangeRequest{Key: key, Revision: base + 2})), codes.OutOfRange, compacted},
 		{"txn: future inside", then(opGet(&pb.RangeRequest{Key: key, Revision: base + 9})), codes.OutOfRange, future},
 		{"txn: value given and ignored", then(&pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: key, IgnoreValue: true}}}), codes.InvalidArgument, "etcdserver: value is provided"},
-		{"compact: at the compacted", compacts(base + 3), codes.OutOfRange, compacted},
+		{"compact: at the compacted revision", compacts(base + 3), codes.OutOfRange, compacted},
 		{"compact: nothing", compacts(0), codes.OutOfRange, compacted},
 		{"compact: negative", compacts(-1), codes.OutOfRange, compacted},
 		{"compact: future", compacts(base + 9), codes.OutOfRange, future},
@@ -141,26 +141,26 @@ func TestErrors(t *testing.T) {
 	_ = member
 }
 
-func TestLimitsThatStillPass(t *testing.T) {
-	at := place(t)
+func TestRequestsAtTheLimitsSucceed(t *testing.T) {
+	at := keyPrefix(t)
 	ops := make([]*pb.RequestOp, 128)
 	for i := range ops {
 		ops[i] = opGet(&pb.RangeRequest{Key: []byte(at)})
 	}
 	equal(t, "128 operations", len(txn(t, &pb.TxnRequest{Success: ops}).Responses), 128)
 	ops = append(ops[:99:99], opTxn(&pb.TxnRequest{Success: ops[:28]}))
-	equal(t, "nested, the rest used up", len(txn(t, &pb.TxnRequest{Success: ops}).Responses), 100)
+	equal(t, "nested, exactly at the limit", len(txn(t, &pb.TxnRequest{Success: ops}).Responses), 100)
 	big := bytes.Repeat([]byte("v"), 1_500_000)
-	must(kv.Put(soon(t), &pb.PutRequest{Key: []byte(at + "big"), Value: big}))(t)
+	must(kv.Put(callContext(t), &pb.PutRequest{Key: []byte(at + "big"), Value: big}))(t)
 	if !bytes.Equal(get(t, at+"big").Value, big) {
-		t.Fatal("a large value changed on the way")
+		t.Fatal("a large value changed in transit")
 	}
 }
 
 // The client library maps texts to error values, and callers compare these.
 func TestErrorsThroughTheClient(t *testing.T) {
-	at := place(t)
-	ctx := soon(t)
+	at := keyPrefix(t)
+	ctx := callContext(t)
 	_, err := client.Get(ctx, at, clientv3.WithRev(now(t)+1000))
 	equal(t, "future", err == rpctypes.ErrFutureRev, true)
 	_, err = client.Put(ctx, "", "v")
@@ -170,7 +170,7 @@ func TestErrorsThroughTheClient(t *testing.T) {
 }
 
 func TestUnknownMethodsAndDeadlines(t *testing.T) {
-	ctx := soon(t)
+	ctx := callContext(t)
 	err := conn.Invoke(ctx, "/etcdserverpb.KV/Nothing", &pb.RangeRequest{}, &pb.RangeResponse{})
 	wantError(t, err, codes.Unimplemented, "unknown method Nothing for service etcdserverpb.KV")
 	err = conn.Invoke(ctx, "/nobody.Here/Range", &pb.RangeRequest{}, &pb.RangeResponse{})

@@ -38,7 +38,7 @@ func post(t *testing.T, path, body string) (*http.Response, []byte) {
 
 func fetch(t *testing.T, method, path, body string) (*http.Response, []byte) {
 	t.Helper()
-	request := must(http.NewRequestWithContext(soon(t), method, "http://"+endpoint+path, strings.NewReader(body)))(t)
+	request := must(http.NewRequestWithContext(callContext(t), method, "http://"+endpoint+path, strings.NewReader(body)))(t)
 	response := must(web.Do(request))(t)
 	defer response.Body.Close()
 	return response, must(io.ReadAll(response.Body))(t)
@@ -62,7 +62,7 @@ func fill(template, at string, base int64) string {
 }
 
 func TestGatewayRoutes(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	for _, row := range []struct {
 		path, body string
@@ -145,7 +145,7 @@ func TestGatewayRoutes(t *testing.T) {
 	}
 }
 
-// Answers with values that depend on the server: only their fields are checked.
+// Responses with values that depend on the server: only their fields are checked.
 func TestGatewayShapes(t *testing.T) {
 	fields := func(path, body string) map[string]any {
 		t.Helper()
@@ -184,7 +184,7 @@ func TestGatewayShapes(t *testing.T) {
 }
 
 func TestGatewayLockAndElection(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	grant(t, 600, 0xabc)
 	base := now(t)
 	for _, row := range []struct{ path, body, want string }{
@@ -204,7 +204,7 @@ func TestGatewayLockAndElection(t *testing.T) {
 // lines opens a streaming route. It returns a function that reads the next line.
 func lines(t *testing.T, path, body string) func() string {
 	t.Helper()
-	ctx, cancel := context.WithCancel(soon(t))
+	ctx, cancel := context.WithCancel(callContext(t))
 	t.Cleanup(cancel)
 	request := must(http.NewRequestWithContext(ctx, http.MethodPost, "http://"+endpoint+path, strings.NewReader(body)))(t)
 	response := must(http.DefaultClient.Do(request))(t)
@@ -226,7 +226,7 @@ func lines(t *testing.T, path, body string) func() string {
 }
 
 func TestGatewayWatch(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	put(t, at+"a", "1")
 	next := lines(t, "/v3/watch", fill(`{"create_request":{"key":"<>","range_end":"<~>","start_revision":"{1}","prev_kv":true,"watch_id":"7"}}`, at, base))
@@ -234,16 +234,16 @@ func TestGatewayWatch(t *testing.T) {
 	equal(t, "past", next(), fill(`{"result":{H,"watch_id":"7","events":[{"kv":{"key":"<a>","create_revision":"{1}","mod_revision":"{1}","version":"1","value":"<=1>"}}]}}`, at, base))
 	remove(t, at+"a")
 	equal(t, "live", next(), fill(`{"result":{H,"watch_id":"7","events":[{"type":"DELETE","kv":{"key":"<a>","mod_revision":"{2}"},"prev_kv":{"key":"<a>","create_revision":"{1}","mod_revision":"{1}","version":"1","value":"<=1>"}}]}}`, at, base))
-	must(kv.Compact(soon(t), &pb.CompactionRequest{Revision: base + 2}))(t)
+	must(kv.Compact(callContext(t), &pb.CompactionRequest{Revision: base + 2}))(t)
 	gone := lines(t, "/v3/watch", fill(`{"create_request":{"key":"<>","start_revision":"{1}"}}`, at, base))
 	equal(t, "created", gone(), `{"result":{H,"created":true}}`)
 	equal(t, "compacted", gone(), fill(`{"result":{H,"canceled":true,"compact_revision":"{2}"}}`, at, base))
 	never := lines(t, "/v3/watch", fill(`{"create_request":{"key":"<>","start_revision":"-1"}}`, at, base))
-	equal(t, "refused", never(), `{"result":{H,"watch_id":"-1","created":true,"canceled":true,"cancel_reason":"etcdserver: mvcc: required revision has been compacted"}}`)
+	equal(t, "rejected", never(), `{"result":{H,"watch_id":"-1","created":true,"canceled":true,"cancel_reason":"etcdserver: mvcc: required revision has been compacted"}}`)
 }
 
 func TestGatewayObserve(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	grant(t, 600, 0xabd)
 	base := now(t)
 	post(t, "/v3/election/campaign", fill(`{"name":"<e>","lease":"2749","value":"<=one>"}`, at, 0))
@@ -278,7 +278,7 @@ func TestGatewayBadJSON(t *testing.T) {
 }
 
 func TestGatewayLargeValues(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	response, body := post(t, "/v3/kv/put", fill(`{"key":"<a>","value":"`, at, 0)+b64(strings.Repeat("v", 1_600_000))+`"}`)
 	equal(t, "too large", response.StatusCode, 400)
 	equal(t, "text", compact(t, body), `{"code":3,"message":"etcdserver: request is too large"}`)
@@ -320,7 +320,7 @@ func TestPlainPages(t *testing.T) {
 		name := row.method + " " + row.path
 		text := string(body)
 		if row.kind == "application/json" {
-			// cored also tells its own release.
+			// cored also reports its own release.
 			text = ownRelease.ReplaceAllString(compact(t, body), "")
 		}
 		equal(t, name, text, row.body)
@@ -346,7 +346,7 @@ func TestPlainPages(t *testing.T) {
 }
 
 func TestMetrics(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	sample := func() map[string]float64 {
 		response, body := fetch(t, "GET", "/metrics", "")
 		equal(t, "status", response.StatusCode, 200)
@@ -365,10 +365,10 @@ func TestMetrics(t *testing.T) {
 	}
 	before := sample()
 	put(t, at+"a", "1")
-	must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte(at)}))(t)
+	must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte(at)}))(t)
 	remove(t, at+"a")
-	lease := must(leases.LeaseGrant(soon(t), &pb.LeaseGrantRequest{TTL: 60}))(t).ID
-	renewals := must(leases.LeaseKeepAlive(soon(t)))(t)
+	lease := must(leases.LeaseGrant(callContext(t), &pb.LeaseGrantRequest{TTL: 60}))(t).ID
+	renewals := must(leases.LeaseKeepAlive(callContext(t)))(t)
 	for range 10 {
 		renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease})
 	}

@@ -79,7 +79,7 @@ func TestHashKV(t *testing.T) {
 	maintenance := pb.NewMaintenanceClient(conn)
 	hash := func(t *testing.T, revision int64) *pb.HashKVResponse {
 		t.Helper()
-		return must(maintenance.HashKV(soon(t), &pb.HashKVRequest{Revision: revision}))(t)
+		return must(maintenance.HashKV(callContext(t), &pb.HashKVRequest{Revision: revision}))(t)
 	}
 	check := func(t *testing.T, revision int64) {
 		t.Helper()
@@ -90,8 +90,8 @@ func TestHashKV(t *testing.T) {
 		equal(t, "hash revision", got.HashRevision, revision)
 		equal(t, "hash", got.Hash, hashOf(history.until(t, revision), revision, got.CompactRevision))
 	}
-	at := place(t)
-	base := five(t, at)
+	at := keyPrefix(t)
+	base := putFive(t, at)
 	lease := grant(t, 600, 0).ID
 	putLeased(t, at+"leased", "", lease)
 	txn(t, &pb.TxnRequest{Success: []*pb.RequestOp{opPut(at+"z", "1"), opDelete(at+"b", ""), opPut(at+"y", "")}})
@@ -102,7 +102,7 @@ func TestHashKV(t *testing.T) {
 	}
 	// First the tombstone of z is at the compacted revision, then before it.
 	for _, compact := range []int64{base + 11, base + 12} {
-		must(kv.Compact(soon(t), &pb.CompactionRequest{Revision: compact, Physical: true}))(t)
+		must(kv.Compact(callContext(t), &pb.CompactionRequest{Revision: compact, Physical: true}))(t)
 		put(t, at+"after", "1")
 		check(t, 0)
 		equal(t, "compact revision", hash(t, 0).CompactRevision, compact)
@@ -112,6 +112,6 @@ func TestHashKV(t *testing.T) {
 
 func TestHash(t *testing.T) {
 	maintenance := pb.NewMaintenanceClient(conn)
-	one := must(maintenance.Hash(soon(t), &pb.HashRequest{}))(t)
+	one := must(maintenance.Hash(callContext(t), &pb.HashRequest{}))(t)
 	equal(t, "revision", one.Header.Revision, now(t))
 }

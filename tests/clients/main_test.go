@@ -81,7 +81,7 @@ func prepare() error {
 }
 
 // recorder watches all keys from the start of the run. HashKV is checked against its events. It
-// also checks that revisions have no gaps, no repetitions and the right order.
+// also checks that revisions have no gaps, no duplicates and the right order.
 type recorder struct {
 	first  int64
 	mu     sync.Mutex
@@ -106,7 +106,7 @@ func (r *recorder) begin() error {
 		for {
 			response, err := stream.Recv()
 			if err != nil {
-				r.note(fmt.Sprint("the recording watch ended: ", err))
+				r.note(fmt.Sprint("the recording watch failed: ", err))
 				return
 			}
 			if response.Canceled {
@@ -160,13 +160,13 @@ func (r *recorder) until(t *testing.T, revision int64) []*mvccpb.Event {
 
 var prefixes atomic.Int64
 
-// place returns a key prefix that no other test uses.
-func place(t *testing.T) string {
+// keyPrefix returns a key prefix that no other test uses.
+func keyPrefix(t *testing.T) string {
 	return fmt.Sprintf("%s/%d/", t.Name(), prefixes.Add(1))
 }
 
-// soon returns a context for calls that should take milliseconds.
-func soon(t *testing.T) context.Context {
+// callContext returns a context for calls that should take milliseconds.
+func callContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	t.Cleanup(cancel)
 	return ctx
@@ -184,17 +184,17 @@ func must[T any](value T, err error) func(*testing.T) T {
 
 func put(t *testing.T, key, value string) *pb.PutResponse {
 	t.Helper()
-	return must(kv.Put(soon(t), &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))(t)
+	return must(kv.Put(callContext(t), &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))(t)
 }
 
 func remove(t *testing.T, key string) *pb.DeleteRangeResponse {
 	t.Helper()
-	return must(kv.DeleteRange(soon(t), &pb.DeleteRangeRequest{Key: []byte(key)}))(t)
+	return must(kv.DeleteRange(callContext(t), &pb.DeleteRangeRequest{Key: []byte(key)}))(t)
 }
 
 func get(t *testing.T, key string) *mvccpb.KeyValue {
 	t.Helper()
-	response := must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte(key)}))(t)
+	response := must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte(key)}))(t)
 	if len(response.Kvs) == 0 {
 		return nil
 	}
@@ -204,7 +204,7 @@ func get(t *testing.T, key string) *mvccpb.KeyValue {
 // now returns the current revision.
 func now(t *testing.T) int64 {
 	t.Helper()
-	return must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte("?")}))(t).Header.Revision
+	return must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte("?")}))(t).Header.Revision
 }
 
 func end(prefix string) []byte { return []byte(clientv3.GetPrefixRangeEnd(prefix)) }

@@ -43,8 +43,8 @@ func counted(t *testing.T) (*clientv3.Client, *atomic.Int64) {
 	return client, dialed
 }
 
-// atOnce calls `work` for each number below `count`, up to 200 at a time.
-func atOnce(t *testing.T, count int, work func(int) error) {
+// inParallel calls `work` for each number below `count`, up to 200 at a time.
+func inParallel(t *testing.T, count int, work func(int) error) {
 	t.Helper()
 	var next atomic.Int64
 	var group sync.WaitGroup
@@ -64,8 +64,8 @@ func atOnce(t *testing.T, count int, work func(int) error) {
 	}
 }
 
-// A client renews all leases that are due together, on one stream. Until it gets answers, it
-// repeats the requests every half second.
+// A client renews all leases that are due together, on one stream. Until it gets responses, it
+// resends the requests every half second.
 func TestManyLeasesStayAlive(t *testing.T) {
 	count, all := many(3000)
 	ttl, pause := 10*time.Second, 1500*time.Millisecond
@@ -77,7 +77,7 @@ func TestManyLeasesStayAlive(t *testing.T) {
 	defer cancel()
 	ids := make([]clientv3.LeaseID, count)
 	ended := make(chan clientv3.LeaseID, count)
-	atOnce(t, count, func(n int) error {
+	inParallel(t, count, func(n int) error {
 		granted, err := client.Grant(ctx, int64(ttl/time.Second))
 		if err != nil {
 			return err
@@ -96,12 +96,12 @@ func TestManyLeasesStayAlive(t *testing.T) {
 		time.Sleep(pause)
 		syscall.Kill(pid, syscall.SIGCONT)
 	}
-	// The client renews each lease after a third of its time.
+	// The client renews each lease after a third of its TTL.
 	time.Sleep(ttl / 2)
 	equal(t, "leases that the client lost", len(ended), 0)
 	equal(t, "connections", dialed.Load(), 1)
 	there := map[int64]bool{}
-	for _, lease := range must(leases.LeaseLeases(soon(t), &pb.LeaseLeasesRequest{}))(t).Leases {
+	for _, lease := range must(leases.LeaseLeases(callContext(t), &pb.LeaseLeasesRequest{}))(t).Leases {
 		there[lease.ID] = true
 	}
 	for _, id := range ids {
@@ -109,15 +109,15 @@ func TestManyLeasesStayAlive(t *testing.T) {
 			t.Fatalf("lease %x is gone", id)
 		}
 	}
-	atOnce(t, count, func(n int) error {
+	inParallel(t, count, func(n int) error {
 		_, err := client.Revoke(ctx, ids[n])
 		return err
 	})
 }
 
-// The client creates all watches before it reads the first answer.
-func TestManyWatchesAtOnce(t *testing.T) {
-	at := place(t)
+// The client creates all watches before it reads the first response.
+func TestManyWatchesInOneBatch(t *testing.T) {
+	at := keyPrefix(t)
 	count, _ := many(5000)
 	client, dialed := counted(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
@@ -133,7 +133,7 @@ func TestManyWatchesAtOnce(t *testing.T) {
 		created := must(stream.Recv())(t)
 		equal(t, "created in order", created.WatchId, int64(n))
 	}
-	atOnce(t, count, func(n int) error {
+	inParallel(t, count, func(n int) error {
 		_, err := client.Put(ctx, fmt.Sprint(at, n), "v")
 		return err
 	})
@@ -151,7 +151,7 @@ func TestManyWatchesAtOnce(t *testing.T) {
 // Many leases expire together, and half of them have keys. The keys of each lease are deleted in
 // one revision. Another client writes meanwhile. With -v, the test prints the speed.
 func TestManyLeasesExpireTogether(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	count, all := many(4000)
 	ttl := int64(5)
 	if all {
@@ -163,7 +163,7 @@ func TestManyLeasesExpireTogether(t *testing.T) {
 	watching := client.Watch(ctx, at, clientv3.WithPrefix(), clientv3.WithFilterPut(), clientv3.WithCreatedNotify())
 	<-watching
 	ids := make([]clientv3.LeaseID, count)
-	atOnce(t, count, func(n int) error {
+	inParallel(t, count, func(n int) error {
 		granted, err := client.Grant(ctx, ttl)
 		if err != nil {
 			return err
@@ -178,7 +178,7 @@ func TestManyLeasesExpireTogether(t *testing.T) {
 		return err
 	})
 	speed := func(what string, began time.Time) {
-		t.Logf("%s: %.0f leases a second", what, float64(count)/time.Since(began).Seconds())
+		t.Logf("%s: %.0f leases per second", what, float64(count)/time.Since(began).Seconds())
 	}
 
 	// Renew all leases, so that they expire at the same time.
@@ -208,13 +208,13 @@ func TestManyLeasesExpireTogether(t *testing.T) {
 		for i := 0; i < len(response.Events); i += 2 {
 			one, other := response.Events[i].Kv, response.Events[i+1].Kv
 			if string(other.Key) != string(one.Key)+"/" || other.ModRevision != one.ModRevision {
-				t.Fatalf("%v went without %v", one, other)
+				t.Fatalf("%v was deleted without %v", one, other)
 			}
 		}
 		put(t, at+"beside", "")
 	}
 	speed("ended", began)
-	atOnce(t, count, func(n int) error {
+	inParallel(t, count, func(n int) error {
 		for {
 			left, err := client.TimeToLive(ctx, ids[n])
 			if err != nil || left.TTL == -1 {

@@ -13,9 +13,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// five writes five keys. Sorting them by key, version, create revision, mod revision or value gives
+// putFive writes five keys. Sorting them by key, version, create revision, mod revision or value gives
 // a different order each time. It returns the revision before the first write.
-func five(t *testing.T, at string) int64 {
+func putFive(t *testing.T, at string) int64 {
 	t.Helper()
 	base := now(t)
 	for _, write := range []string{"a=5", "b=3", "c=4", "d=1", "e=2", "b=3", "a=9", "a=7"} {
@@ -26,8 +26,8 @@ func five(t *testing.T, at string) int64 {
 }
 
 func TestRangeOptions(t *testing.T) {
-	at := place(t)
-	base := five(t, at)
+	at := keyPrefix(t)
+	base := putFive(t, at)
 	asc, desc := pb.RangeRequest_ASCEND, pb.RangeRequest_DESCEND
 	for _, row := range []struct {
 		name  string
@@ -67,7 +67,7 @@ func TestRangeOptions(t *testing.T) {
 		{"filter, sort, limit", func(r *pb.RangeRequest) {
 			r.MaxModRevision, r.SortOrder, r.Limit = base+6, desc, 2
 		}, "e d", true, 5},
-		{"then", func(r *pb.RangeRequest) { r.Revision = base + 3 }, "a b c", false, 3},
+		{"old revision", func(r *pb.RangeRequest) { r.Revision = base + 3 }, "a b c", false, 3},
 		{"then, before anything", func(r *pb.RangeRequest) { r.Revision = base }, "", false, 0},
 		{"then, limit", func(r *pb.RangeRequest) { r.Revision, r.Limit = base+4, 1 }, "a", true, 4},
 		{"then, counted", func(r *pb.RangeRequest) { r.Revision, r.CountOnly = base+4, true }, "", false, 4},
@@ -76,7 +76,7 @@ func TestRangeOptions(t *testing.T) {
 		t.Run(row.name, func(t *testing.T) {
 			request := &pb.RangeRequest{Key: []byte(at), RangeEnd: end(at)}
 			row.with(request)
-			response := must(kv.Range(soon(t), request))(t)
+			response := must(kv.Range(callContext(t), request))(t)
 			equal(t, "keys", keys(response.Kvs), row.keys)
 			equal(t, "more", response.More, row.more)
 			equal(t, "count", response.Count, row.count)
@@ -86,42 +86,42 @@ func TestRangeOptions(t *testing.T) {
 }
 
 func TestRangeFromKeyAndEverything(t *testing.T) {
-	base := five(t, "\xff\xff"+place(t))
-	response := must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte("\xff\xff"), RangeEnd: []byte{0}}))(t)
+	base := putFive(t, "\xff\xff"+keyPrefix(t))
+	response := must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte("\xff\xff"), RangeEnd: []byte{0}}))(t)
 	equal(t, "from key", keys(response.Kvs), "a b c d e")
-	all := must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true}))(t)
+	all := must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true}))(t)
 	if all.Count < 5 || len(all.Kvs) != 0 {
 		t.Fatalf("everything counted: %v", all)
 	}
-	old := must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte("\xff\xff"), RangeEnd: []byte{0}, Revision: base + 2}))(t)
+	old := must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte("\xff\xff"), RangeEnd: []byte{0}, Revision: base + 2}))(t)
 	equal(t, "from key, then", keys(old.Kvs), "a b")
 }
 
-func TestRangeTellsVersions(t *testing.T) {
-	at := place(t)
-	base := five(t, at)
+func TestRangeReturnsVersions(t *testing.T) {
+	at := keyPrefix(t)
+	base := putFive(t, at)
 	equal(t, "now", show(get(t, at+"a"), base), "a=7 create=1 mod=8 version=3 lease=0")
-	old := must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte(at + "a"), Revision: base + 7}))(t)
+	old := must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte(at + "a"), Revision: base + 7}))(t)
 	equal(t, "then", show(old.Kvs[0], base), "a=9 create=1 mod=7 version=2 lease=0")
-	only := must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte(at + "a"), KeysOnly: true}))(t)
+	only := must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte(at + "a"), KeysOnly: true}))(t)
 	equal(t, "keys only", show(only.Kvs[0], base), "a= create=1 mod=8 version=3 lease=0")
 	remove(t, at+"a")
 	put(t, at+"a", "again")
-	equal(t, "a second life", show(get(t, at+"a"), base), "a=again create=10 mod=10 version=1 lease=0")
-	gone := must(kv.Range(soon(t), &pb.RangeRequest{Key: []byte(at + "a"), Revision: base + 9}))(t)
-	equal(t, "between its lives", len(gone.Kvs), 0)
+	equal(t, "recreated", show(get(t, at+"a"), base), "a=again create=10 mod=10 version=1 lease=0")
+	gone := must(kv.Range(callContext(t), &pb.RangeRequest{Key: []byte(at + "a"), Revision: base + 9}))(t)
+	equal(t, "while deleted", len(gone.Kvs), 0)
 }
 
 func TestRangeOfManyKeys(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	for i := range 30 {
 		ops := make([]clientv3.Op, 100)
 		for j := range ops {
 			ops[j] = clientv3.OpPut(fmt.Sprintf("%s%04d", at, i*100+j), strings.Repeat("v", 100))
 		}
-		must(client.Txn(soon(t)).Then(ops...).Commit())(t)
+		must(client.Txn(callContext(t)).Then(ops...).Commit())(t)
 	}
-	all := must(client.Get(soon(t), at, clientv3.WithPrefix()))(t)
+	all := must(client.Get(callContext(t), at, clientv3.WithPrefix()))(t)
 	equal(t, "count", all.Count, 3000)
 	for i, pair := range all.Kvs {
 		equal(t, "key", string(pair.Key), fmt.Sprintf("%s%04d", at, i))
@@ -130,7 +130,7 @@ func TestRangeOfManyKeys(t *testing.T) {
 	// keys.
 	next, seen := at, 0
 	for {
-		page := must(client.Get(soon(t), next, clientv3.WithRange(string(end(at))), clientv3.WithLimit(700), clientv3.WithRev(all.Header.Revision)))(t)
+		page := must(client.Get(callContext(t), next, clientv3.WithRange(string(end(at))), clientv3.WithLimit(700), clientv3.WithRev(all.Header.Revision)))(t)
 		equal(t, "count of a page", page.Count, int64(3000-seen))
 		seen += len(page.Kvs)
 		if !page.More {
@@ -140,7 +140,7 @@ func TestRangeOfManyKeys(t *testing.T) {
 	}
 	equal(t, "keys of all pages", seen, 3000)
 
-	stream := must(kv.RangeStream(soon(t), &pb.RangeRequest{Key: []byte(at), RangeEnd: end(at)}))(t)
+	stream := must(kv.RangeStream(callContext(t), &pb.RangeRequest{Key: []byte(at), RangeEnd: end(at)}))(t)
 	merged, chunks := merge(t, stream)
 	if chunks < 2 {
 		t.Fatalf("3,000 keys came in %d chunk", chunks)
@@ -149,14 +149,14 @@ func TestRangeOfManyKeys(t *testing.T) {
 	wantSame(t, merged, (*pb.RangeResponse)(all))
 
 	// The same with the function of the client library.
-	through := must(client.GetStream(soon(t), at, clientv3.WithPrefix()))(t)
+	through := must(client.GetStream(callContext(t), at, clientv3.WithPrefix()))(t)
 	whole := must(clientv3.GetStreamToGetResponse(through))(t)
 	equal(t, "keys through the client", len(whole.Kvs), 3000)
 }
 
 func TestRangeStreamEqualsRange(t *testing.T) {
-	at := place(t)
-	base := five(t, at)
+	at := keyPrefix(t)
+	base := putFive(t, at)
 	for name, with := range map[string]func(*pb.RangeRequest){
 		"all":       func(r *pb.RangeRequest) {},
 		"one":       func(r *pb.RangeRequest) { r.Key, r.RangeEnd = []byte(at+"c"), nil },
@@ -170,15 +170,15 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			request := &pb.RangeRequest{Key: []byte(at), RangeEnd: end(at)}
 			with(request)
-			merged, _ := merge(t, must(kv.RangeStream(soon(t), request))(t))
-			wantSame(t, merged, must(kv.Range(soon(t), request))(t))
+			merged, _ := merge(t, must(kv.RangeStream(callContext(t), request))(t))
+			wantSame(t, merged, must(kv.Range(callContext(t), request))(t))
 		})
 	}
 }
 
-func TestRangeStreamRefusals(t *testing.T) {
-	at := place(t)
-	base := five(t, at)
+func TestRangeStreamRejections(t *testing.T) {
+	at := keyPrefix(t)
+	base := putFive(t, at)
 	for _, row := range []struct {
 		name string
 		with func(*pb.RangeRequest)
@@ -195,21 +195,21 @@ func TestRangeStreamRefusals(t *testing.T) {
 		t.Run(row.name, func(t *testing.T) {
 			request := &pb.RangeRequest{Key: []byte(at), RangeEnd: end(at)}
 			row.with(request)
-			stream := must(kv.RangeStream(soon(t), request))(t)
+			stream := must(kv.RangeStream(callContext(t), request))(t)
 			_, err := stream.Recv()
 			wantError(t, err, row.code, row.text)
 		})
 	}
 }
 
-// All parts of a stream show the same revision, even if keys are written meanwhile.
+// All chunks of a stream are read at the same revision, even if keys are written meanwhile.
 func TestRangeStreamIsPinned(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	value := strings.Repeat("v", 64<<10)
 	for i := range 100 {
 		put(t, fmt.Sprintf("%s%03d", at, i), value)
 	}
-	ctx, cancel := context.WithCancel(soon(t))
+	ctx, cancel := context.WithCancel(callContext(t))
 	defer cancel()
 	before := now(t)
 	stream := must(kv.RangeStream(ctx, &pb.RangeRequest{Key: []byte(at), RangeEnd: end(at)}))(t)

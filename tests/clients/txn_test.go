@@ -27,11 +27,11 @@ func opTxn(r *pb.TxnRequest) *pb.RequestOp {
 
 func txn(t *testing.T, r *pb.TxnRequest) *pb.TxnResponse {
 	t.Helper()
-	return must(kv.Txn(soon(t), r))(t)
+	return must(kv.Txn(callContext(t), r))(t)
 }
 
 func TestTxnIsOneRevision(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	put(t, at+"a", "0")
 	base := now(t)
 	done := txn(t, &pb.TxnRequest{Success: []*pb.RequestOp{
@@ -55,7 +55,7 @@ func TestTxnIsOneRevision(t *testing.T) {
 
 // The inner headers contain only a revision. This test shows which one.
 func TestTxnHeaders(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	put(t, at+"a", "0")
 	base := now(t)
 	done := txn(t, &pb.TxnRequest{Success: []*pb.RequestOp{
@@ -92,12 +92,12 @@ func TestTxnHeaders(t *testing.T) {
 	}
 	equal(t, "inner headers", got, "+0 +1 +1 +1 +1 unset +1 ")
 	if h := done.Header; h.ClusterId == 0 || h.MemberId == 0 || h.RaftTerm == 0 {
-		t.Fatalf("the outer header is whole: %v", h)
+		t.Fatalf("the outer header must be complete: %v", h)
 	}
 }
 
-func TestTxnReadsAndFailuresLeaveTheRevision(t *testing.T) {
-	at := place(t)
+func TestTxnReadsAndFailuresKeepTheRevision(t *testing.T) {
+	at := keyPrefix(t)
 	put(t, at+"a", "0")
 	base := now(t)
 	empty := txn(t, &pb.TxnRequest{})
@@ -120,12 +120,12 @@ func TestTxnReadsAndFailuresLeaveTheRevision(t *testing.T) {
 }
 
 func TestTxnCompares(t *testing.T) {
-	at := place(t)
-	lease := must(leases.LeaseGrant(soon(t), &pb.LeaseGrantRequest{TTL: 600, ID: 7002}))(t).ID
-	defer leases.LeaseRevoke(soon(t), &pb.LeaseRevokeRequest{ID: lease})
+	at := keyPrefix(t)
+	lease := must(leases.LeaseGrant(callContext(t), &pb.LeaseGrantRequest{TTL: 600, ID: 7002}))(t).ID
+	defer leases.LeaseRevoke(callContext(t), &pb.LeaseRevokeRequest{ID: lease})
 	base := now(t)
 	put(t, at+"a", "m")
-	must(kv.Put(soon(t), &pb.PutRequest{Key: []byte(at + "a"), Value: []byte("m"), Lease: lease}))(t)
+	must(kv.Put(callContext(t), &pb.PutRequest{Key: []byte(at + "a"), Value: []byte("m"), Lease: lease}))(t)
 	put(t, at+"b", "n")
 	a, b, absent := at+"a", at+"b", at+"absent"
 	number := func(target pb.Compare_CompareTarget, n int64) func(*pb.Compare) {
@@ -208,7 +208,7 @@ func TestTxnCompares(t *testing.T) {
 }
 
 func TestTxnNested(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	exists := func(key string) []*pb.Compare {
 		return []*pb.Compare{{Key: []byte(key), Target: pb.Compare_VERSION, Result: pb.Compare_GREATER, TargetUnion: &pb.Compare_Version{}}}
@@ -240,9 +240,9 @@ func TestTxnNested(t *testing.T) {
 	equal(t, "b again", show(get(t, at+"b"), base), "b=y create=1 mod=2 version=2 lease=0")
 }
 
-// A transaction that is refused changes nothing, even if the error is in a later operation.
-func TestTxnRefusedChangesNothing(t *testing.T) {
-	at := place(t)
+// A transaction that is rejected changes nothing, even if the error is in a later operation.
+func TestTxnRejectedChangesNothing(t *testing.T) {
+	at := keyPrefix(t)
 	put(t, at+"b", "1")
 	base := now(t)
 	ignore := func(key string) *pb.RequestOp {
@@ -264,7 +264,7 @@ func TestTxnRefusedChangesNothing(t *testing.T) {
 		{"puts in two inner txns", []*pb.RequestOp{opTxn(&pb.TxnRequest{Success: []*pb.RequestOp{opPut(at+"b", "2")}}), opTxn(&pb.TxnRequest{Failure: []*pb.RequestOp{opPut(at+"b", "2")}})}, codes.InvalidArgument, "etcdserver: duplicate key given in txn request"},
 	} {
 		t.Run(row.name, func(t *testing.T) {
-			_, err := kv.Txn(soon(t), &pb.TxnRequest{Success: row.ops})
+			_, err := kv.Txn(callContext(t), &pb.TxnRequest{Success: row.ops})
 			wantError(t, err, row.code, row.text)
 			equal(t, "revision", now(t), base)
 			if get(t, at+"a") != nil {
@@ -281,10 +281,10 @@ func TestTxnThatPanicsEtcd(t *testing.T) {
 	if !onCored {
 		t.Skip("etcd 3.7.3 would not survive it; set CLIENTS_SERVER=cored against cored")
 	}
-	at := "\xff\xff" + place(t)
+	at := "\xff\xff" + keyPrefix(t)
 	put(t, at+"b", "1")
 	base := now(t)
-	_, err := kv.Txn(soon(t), &pb.TxnRequest{Success: []*pb.RequestOp{
+	_, err := kv.Txn(callContext(t), &pb.TxnRequest{Success: []*pb.RequestOp{
 		opDelete(at+"a", "\x00"),
 		{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(at + "b"), IgnoreValue: true}}},
 	}})

@@ -26,33 +26,33 @@ func progress() *pb.WatchRequest {
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
 }
 
-// watching is one raw watch stream.
-type watching struct {
+// watchStream is one raw watch stream.
+type watchStream struct {
 	t      *testing.T
 	stream pb.Watch_WatchClient
 }
 
-func watch(t *testing.T) *watching {
+func watch(t *testing.T) *watchStream {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	t.Cleanup(cancel)
-	return &watching{t, must(pb.NewWatchClient(conn).Watch(ctx))(t)}
+	return &watchStream{t, must(pb.NewWatchClient(conn).Watch(ctx))(t)}
 }
 
-func (w *watching) send(request *pb.WatchRequest) {
+func (w *watchStream) send(request *pb.WatchRequest) {
 	w.t.Helper()
 	if err := w.stream.Send(request); err != nil {
 		w.t.Fatal(err)
 	}
 }
 
-func (w *watching) next() *pb.WatchResponse {
+func (w *watchStream) next() *pb.WatchResponse {
 	w.t.Helper()
 	return must(w.stream.Recv())(w.t)
 }
 
 // create creates a watcher and reads its `created` response.
-func (w *watching) create(r *pb.WatchCreateRequest) *pb.WatchResponse {
+func (w *watchStream) create(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	w.t.Helper()
 	w.send(create(r))
 	response := w.next()
@@ -63,7 +63,7 @@ func (w *watching) create(r *pb.WatchCreateRequest) *pb.WatchResponse {
 }
 
 // events collects at least n events of one watch.
-func (w *watching) events(n int) []*mvccpb.Event {
+func (w *watchStream) events(n int) []*mvccpb.Event {
 	w.t.Helper()
 	var events []*mvccpb.Event
 	for len(events) < n {
@@ -76,8 +76,8 @@ func (w *watching) events(n int) []*mvccpb.Event {
 	return events
 }
 
-// tell describes events: type, key=value, revision relative to `base`, and the previous value.
-func tell(events []*mvccpb.Event, base int64) string {
+// describeEvents describes events: type, key=value, revision relative to `base`, and the previous value.
+func describeEvents(events []*mvccpb.Event, base int64) string {
 	var lines []string
 	for _, e := range events {
 		line := fmt.Sprintf("%s %s=%s@%d", e.Type, keys([]*mvccpb.KeyValue{e.Kv}), e.Kv.Value, e.Kv.ModRevision-base)
@@ -90,7 +90,7 @@ func tell(events []*mvccpb.Event, base int64) string {
 }
 
 func TestWatchFromNow(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	w := watch(t)
 	made := w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at)})
@@ -100,52 +100,52 @@ func TestWatchFromNow(t *testing.T) {
 	put(t, at+"other/../a", "not a neighbour")
 	remove(t, at+"a")
 	events := w.events(3)
-	equal(t, "events", tell(events, base), "PUT a=1@1, PUT a=not a neighbour@2, DELETE a=@3")
+	equal(t, "events", describeEvents(events, base), "PUT a=1@1, PUT a=not a neighbour@2, DELETE a=@3")
 	first, last := events[0].Kv, events[2].Kv
-	equal(t, "a put tells all", show(first, base), "a=1 create=1 mod=1 version=1 lease=0")
-	equal(t, "a delete tells key and revision", show(last, base), fmt.Sprintf("a= create=%d mod=3 version=0 lease=0", -base))
+	equal(t, "a put has all fields", show(first, base), "a=1 create=1 mod=1 version=1 lease=0")
+	equal(t, "a delete has only key and revision", show(last, base), fmt.Sprintf("a= create=%d mod=3 version=0 lease=0", -base))
 }
 
 func TestWatchFromThePast(t *testing.T) {
-	at := place(t)
-	base := five(t, at)
-	put(t, place(t)+"elsewhere", "x")
+	at := keyPrefix(t)
+	base := putFive(t, at)
+	put(t, keyPrefix(t)+"elsewhere", "x")
 	remove(t, at+"e")
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), StartRevision: base + 4})
-	equal(t, "events", tell(w.events(6), base), "PUT d=1@4, PUT e=2@5, PUT b=3@6, PUT a=9@7, PUT a=7@8, DELETE e=@10")
+	equal(t, "events", describeEvents(w.events(6), base), "PUT d=1@4, PUT e=2@5, PUT b=3@6, PUT a=9@7, PUT a=7@8, DELETE e=@10")
 	put(t, at+"f", "live")
-	equal(t, "and goes on", tell(w.events(1), base), "PUT f=live@11")
+	equal(t, "then live events", describeEvents(w.events(1), base), "PUT f=live@11")
 }
 
 func TestWatchOneKeyAndFromKey(t *testing.T) {
-	at := "\xff\xff\xff" + place(t)
+	at := "\xff\xff\xff" + keyPrefix(t)
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at + "c"), WatchId: 31})
 	w.create(&pb.WatchCreateRequest{Key: []byte(at + "d"), RangeEnd: []byte{0}, WatchId: 32})
-	base := five(t, at)
+	base := putFive(t, at)
 	got := map[int64]string{}
 	for len(got[31])+len(got[32]) < len("PUT c=4@3PUT d=1@4PUT e=2@5") {
 		response := w.next()
-		got[response.WatchId] += tell(response.Events, base)
+		got[response.WatchId] += describeEvents(response.Events, base)
 	}
 	equal(t, "one key", got[31], "PUT c=4@3")
 	equal(t, "from key", got[32], "PUT d=1@4PUT e=2@5")
 }
 
 func TestWatchFromTheFuture(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), StartRevision: base + 3})
 	for _, value := range []string{"1", "2", "3", "4"} {
 		put(t, at+"a", value)
 	}
-	equal(t, "events", tell(w.events(2), base), "PUT a=3@3, PUT a=4@4")
+	equal(t, "events", describeEvents(w.events(2), base), "PUT a=3@3, PUT a=4@4")
 }
 
 func TestWatchPrevKv(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), PrevKv: true})
@@ -154,18 +154,18 @@ func TestWatchPrevKv(t *testing.T) {
 	remove(t, at+"a")
 	put(t, at+"a", "3")
 	want := "PUT a=1@1, PUT a=2@2(1@1), DELETE a=@3(2@2), PUT a=3@4"
-	equal(t, "live", tell(w.events(4), base), want)
+	equal(t, "live", describeEvents(w.events(4), base), want)
 	past := watch(t)
 	past.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), PrevKv: true, StartRevision: base + 1})
-	equal(t, "from the past", tell(past.events(4), base), want)
-	must(kv.Compact(soon(t), &pb.CompactionRequest{Revision: base + 2, Physical: true}))(t)
+	equal(t, "from the past", describeEvents(past.events(4), base), want)
+	must(kv.Compact(callContext(t), &pb.CompactionRequest{Revision: base + 2, Physical: true}))(t)
 	short := watch(t)
 	short.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), PrevKv: true, StartRevision: base + 2})
-	equal(t, "what was before the compaction is not told", tell(short.events(3), base), "PUT a=2@2, DELETE a=@3(2@2), PUT a=3@4")
+	equal(t, "no previous value from before the compaction", describeEvents(short.events(3), base), "PUT a=2@2, DELETE a=@3(2@2), PUT a=3@4")
 }
 
 func TestWatchFilters(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	for name, row := range map[string]struct {
 		filters []pb.WatchCreateRequest_FilterType
@@ -182,27 +182,27 @@ func TestWatchFilters(t *testing.T) {
 				put(t, at+"a", value)
 				remove(t, at+"a")
 			}
-			equal(t, "live", tell(w.events(2), live), row.want)
+			equal(t, "live", describeEvents(w.events(2), live), row.want)
 			past := watch(t)
 			past.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), Filters: row.filters, StartRevision: live + 1})
-			equal(t, "from the past", tell(past.events(2), live), row.want)
+			equal(t, "from the past", describeEvents(past.events(2), live), row.want)
 		})
 	}
 	_ = base
 }
 
 func TestWatchIds(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	w := watch(t)
-	ask := func(id int64) *pb.WatchResponse {
+	createWithID := func(id int64) *pb.WatchResponse {
 		t.Helper()
 		return w.create(&pb.WatchCreateRequest{Key: []byte(at), WatchId: id})
 	}
-	equal(t, "picked", ask(0).WatchId, 0)
-	equal(t, "own", ask(2).WatchId, 2)
-	equal(t, "picked next", ask(0).WatchId, 1)
-	equal(t, "picked past the own one", ask(0).WatchId, 3)
-	again := ask(2)
+	equal(t, "picked", createWithID(0).WatchId, 0)
+	equal(t, "own", createWithID(2).WatchId, 2)
+	equal(t, "picked next", createWithID(0).WatchId, 1)
+	equal(t, "automatic IDs skip the client's ID", createWithID(0).WatchId, 3)
+	again := createWithID(2)
 	equal(t, "in use: id", again.WatchId, -1)
 	equal(t, "in use: canceled", again.Canceled, true)
 	equal(t, "in use: reason", again.CancelReason, "mvcc: duplicate watch ID provided on the WatchStream")
@@ -210,13 +210,13 @@ func TestWatchIds(t *testing.T) {
 	canceled := w.next()
 	equal(t, "canceled", canceled.Canceled && canceled.WatchId == 2 && !canceled.Created, true)
 	equal(t, "no reason", canceled.CancelReason, "")
-	equal(t, "free again", ask(2).WatchId, 2)
+	equal(t, "free again", createWithID(2).WatchId, 2)
 	w.send(cancelWatch(77))
-	equal(t, "an unknown id is passed over in silence", ask(0).WatchId, 4)
+	equal(t, "canceling an unknown ID is ignored", createWithID(0).WatchId, 4)
 }
 
 func TestWatchCanceledGetsNoMore(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), WatchId: 5})
@@ -226,13 +226,13 @@ func TestWatchCanceledGetsNoMore(t *testing.T) {
 	put(t, at+"a", "1")
 	response := w.next()
 	equal(t, "the other", response.WatchId, 6)
-	equal(t, "its event", tell(response.Events, base), "PUT a=1@1")
+	equal(t, "its event", describeEvents(response.Events, base), "PUT a=1@1")
 	w.send(progress())
 	equal(t, "and nothing else came", w.next().WatchId, -1)
 }
 
-func TestWatchRefusals(t *testing.T) {
-	at := place(t)
+func TestWatchRejections(t *testing.T) {
+	at := keyPrefix(t)
 	w := watch(t)
 	for _, row := range []struct {
 		name string
@@ -254,9 +254,9 @@ func TestWatchRefusals(t *testing.T) {
 }
 
 func TestWatchCompactedStart(t *testing.T) {
-	at := place(t)
-	base := five(t, at)
-	must(kv.Compact(soon(t), &pb.CompactionRequest{Revision: base + 4}))(t)
+	at := keyPrefix(t)
+	base := putFive(t, at)
+	must(kv.Compact(callContext(t), &pb.CompactionRequest{Revision: base + 4}))(t)
 	w := watch(t)
 	made := w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), StartRevision: base + 3})
 	equal(t, "created first", made.Canceled, false)
@@ -268,9 +268,9 @@ func TestWatchCompactedStart(t *testing.T) {
 	equal(t, "id", over.WatchId, made.WatchId)
 	edge := watch(t)
 	edge.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), StartRevision: base + 4})
-	equal(t, "the compacted revision itself", tell(edge.events(5), base), "PUT d=1@4, PUT e=2@5, PUT b=3@6, PUT a=9@7, PUT a=7@8")
+	equal(t, "the compacted revision itself", describeEvents(edge.events(5), base), "PUT d=1@4, PUT e=2@5, PUT b=3@6, PUT a=9@7, PUT a=7@8")
 	// The client library returns this as an error.
-	for response := range client.Watch(soon(t), at, clientv3.WithPrefix(), clientv3.WithRev(base+1)) {
+	for response := range client.Watch(callContext(t), at, clientv3.WithPrefix(), clientv3.WithRev(base+1)) {
 		equal(t, "client", response.CompactRevision, base+4)
 		equal(t, "client's error", fmt.Sprint(response.Err()), "etcdserver: mvcc: required revision has been compacted")
 		break
@@ -280,7 +280,7 @@ func TestWatchCompactedStart(t *testing.T) {
 // All events of a transaction come in one response, in the order of its operations, with the same
 // revision.
 func TestWatchTxnIsAtomic(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	put(t, at+"old", "1")
 	base := now(t)
 	w := watch(t)
@@ -296,15 +296,15 @@ func TestWatchTxnIsAtomic(t *testing.T) {
 	want = append(want, "DELETE old=@1")
 	txn(t, &pb.TxnRequest{Success: ops})
 	response := w.next()
-	equal(t, "live", tell(response.Events, base), strings.Join(want, ", "))
+	equal(t, "live", describeEvents(response.Events, base), strings.Join(want, ", "))
 	equal(t, "header", response.Header.Revision, base+1)
 	past := watch(t)
 	past.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), StartRevision: base + 1})
-	equal(t, "from the past", tell(past.next().Events, base), strings.Join(want, ", "))
+	equal(t, "from the past", describeEvents(past.next().Events, base), strings.Join(want, ", "))
 }
 
 func TestWatchFragments(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	value := strings.Repeat("v", 300<<10)
 	const count = 12
 	base := now(t)
@@ -312,14 +312,14 @@ func TestWatchFragments(t *testing.T) {
 		put(t, fmt.Sprintf("%s%02d", at, i), value)
 	}
 	// One revision whose events exceed the size of a message, since they include the previous values.
-	must(kv.DeleteRange(soon(t), &pb.DeleteRangeRequest{Key: []byte(at), RangeEnd: end(at)}))(t)
-	ask := &pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), StartRevision: base + count + 1, PrevKv: true}
+	must(kv.DeleteRange(callContext(t), &pb.DeleteRangeRequest{Key: []byte(at), RangeEnd: end(at)}))(t)
+	createRequest := &pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at), StartRevision: base + count + 1, PrevKv: true}
 	whole := watch(t)
-	whole.create(ask)
+	whole.create(createRequest)
 	equal(t, "without fragments a revision is one response", len(whole.next().Events), count)
-	ask.Fragment, ask.StartRevision = true, base+1
+	createRequest.Fragment, createRequest.StartRevision = true, base+1
 	w := watch(t)
-	w.create(ask)
+	w.create(createRequest)
 	seen, fragments := 0, 0
 	for seen < 2*count {
 		response := w.next()
@@ -342,28 +342,28 @@ func TestWatchFragments(t *testing.T) {
 		t.Fatal("a revision of 3.6 MB was not fragmented")
 	}
 	// The client library joins the fragments.
-	for response := range client.Watch(soon(t), at, clientv3.WithPrefix(), clientv3.WithRev(base+count+1), clientv3.WithFragment(), clientv3.WithPrevKV()) {
+	for response := range client.Watch(callContext(t), at, clientv3.WithPrefix(), clientv3.WithRev(base+count+1), clientv3.WithFragment(), clientv3.WithPrevKV()) {
 		equal(t, "joined", len(response.Events), count)
 		break
 	}
 }
 
 func TestWatchProgressOnRequest(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at)})
 	w.create(&pb.WatchCreateRequest{Key: []byte(at + "b"), StartRevision: now(t) + 2})
 	base := now(t)
 	put(t, at+"a", "1")
-	equal(t, "event", tell(w.events(1), base), "PUT a=1@1")
-	put(t, place(t)+"elsewhere", "x")
+	equal(t, "event", describeEvents(w.events(1), base), "PUT a=1@1")
+	put(t, keyPrefix(t)+"elsewhere", "x")
 	w.send(progress())
 	response := w.next()
 	equal(t, "for all of the stream", response.WatchId, -1)
 	equal(t, "no events", len(response.Events), 0)
 	equal(t, "revision", response.Header.Revision, base+2)
 	// The same with the client library.
-	ctx := soon(t)
+	ctx := callContext(t)
 	events := client.Watch(ctx, at, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	<-events
 	if err := client.RequestProgress(ctx); err != nil {
@@ -375,7 +375,7 @@ func TestWatchProgressOnRequest(t *testing.T) {
 
 // Thousands of watchers share a stream. Each receives every event once and in order.
 func TestWatchManyOnOneStream(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	const watchers, writes = 2000, 5
 	w := watch(t)
 	go func() {
@@ -405,7 +405,7 @@ func TestWatchManyOnOneStream(t *testing.T) {
 
 // A client that does not read for a while still receives all events once and in order.
 func TestWatchSlowReader(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at)})
@@ -422,7 +422,7 @@ func TestWatchSlowReader(t *testing.T) {
 // A client that has closed its side of the stream still receives events. The JSON gateway relies on
 // that.
 func TestWatchOutlivesItsLastRequest(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
 	w := watch(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte(at), RangeEnd: end(at)})
@@ -430,7 +430,7 @@ func TestWatchOutlivesItsLastRequest(t *testing.T) {
 		t.Fatal(err)
 	}
 	put(t, at+"a", "1")
-	equal(t, "events", tell(w.events(1), base), "PUT a=1@1")
+	equal(t, "events", describeEvents(w.events(1), base), "PUT a=1@1")
 	ctx, cancel := context.WithCancel(context.Background())
 	other := must(pb.NewWatchClient(conn).Watch(ctx))(t)
 	cancel()
@@ -440,9 +440,9 @@ func TestWatchOutlivesItsLastRequest(t *testing.T) {
 
 // A watch with the client library.
 func TestWatchThroughTheClient(t *testing.T) {
-	at := place(t)
+	at := keyPrefix(t)
 	base := now(t)
-	ctx := soon(t)
+	ctx := callContext(t)
 	events := client.Watch(ctx, at, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
 	equal(t, "created", (<-events).Created, true)
 	must(client.Put(ctx, at+"a", "1"))(t)

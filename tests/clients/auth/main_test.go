@@ -48,18 +48,18 @@ func TestMain(m *testing.M) {
 	}
 	kv, leases, watches = pb.NewKVClient(conn), pb.NewLeaseClient(conn), pb.NewWatchClient(conn)
 	cluster, maintenance, auths = pb.NewClusterClient(conn), pb.NewMaintenanceClient(conn), pb.NewAuthClient(conn)
-	if err := people(); err != nil {
+	if err := createUsers(); err != nil {
 		fmt.Fprintln(os.Stderr, "the server at", endpoint, "cannot be used:", err)
 		os.Exit(2)
 	}
 	os.Exit(m.Run())
 }
 
-// people creates the users of all tests and enables authentication.
+// createUsers creates the users of all tests and enables authentication.
 //
-//	owner   may read and write a/…      reader, writer   one of both
-//	other   may read and write b/…      admin            has the role root
-func people() error {
+//	owner   may read and write a/…      reader, writer   one of the two
+//	other   may read and write b/…      admin            has the root role
+func createUsers() error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	for role, perm := range map[string]*authpb.Permission{
@@ -94,14 +94,14 @@ func people() error {
 	return err
 }
 
-// token logs a user in and returns the token.
+// token authenticates a user and returns the token.
 func token(t *testing.T, user string) string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	response, err := auths.Authenticate(ctx, &pb.AuthenticateRequest{Name: user, Password: "secret"})
 	if err != nil {
-		t.Fatal("log in as ", user, ": ", err)
+		t.Fatal("authenticate as ", user, ": ", err)
 	}
 	return response.Token
 }
@@ -129,7 +129,7 @@ func must[T any](value T, err error) func(*testing.T) T {
 	}
 }
 
-// shorts maps frequent answers to a single word.
+// shorts maps frequent responses to a single word.
 var shorts = map[string]string{
 	"InvalidArgument etcdserver: user name is empty":                          "empty",
 	"Unauthenticated etcdserver: invalid auth token":                          "invalid",
@@ -149,7 +149,7 @@ func short(err error) string {
 		return "ok"
 	}
 	if errors.Is(err, io.EOF) {
-		return "ends" // The stream has ended without an error and without a message.
+		return "closed" // The stream closed without an error and without a message.
 	}
 	text := fmt.Sprint(status.Code(err), " ", status.Convert(err).Message())
 	if known, found := shorts[text]; found {

@@ -67,7 +67,7 @@ func opTxn(r *pb.TxnRequest) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: r}}
 }
 
-// watch creates a watcher. If it is refused, the error is the cancel reason.
+// watch creates a watcher. If it is rejected, the error is the cancel reason.
 func watch(r *pb.WatchCreateRequest) func(context.Context) error {
 	return func(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
@@ -316,8 +316,8 @@ func rows() []row {
 	}
 }
 
-// scene restores the leases and keys that each call expects.
-func scene(t *testing.T, ctx context.Context) {
+// resetFixtures restores the leases and keys that each call expects.
+func resetFixtures(t *testing.T, ctx context.Context) {
 	t.Helper()
 	for _, id := range []int64{leaseFree, leaseA, leaseB} {
 		leases.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id})
@@ -331,8 +331,8 @@ func scene(t *testing.T, ctx context.Context) {
 	auths.UserDelete(ctx, &pb.AuthUserDeleteRequest{Name: "new"})
 }
 
-// Every call by every kind of caller. `matrix.txt` contains the answers of etcd: with
-// CLIENTS_WRITE=FILE, this test writes the answers to FILE instead of comparing them.
+// Every call by every kind of caller. `matrix.txt` contains the responses of etcd: with
+// CLIENTS_WRITE=FILE, this test writes the responses to FILE instead of comparing them.
 func TestMatrix(t *testing.T) {
 	expired := token(t, "idle")
 	time.Sleep(tokenTTL + 1500*time.Millisecond)
@@ -352,7 +352,7 @@ func TestMatrix(t *testing.T) {
 	for _, row := range rows() {
 		cells := []string{}
 		for _, caller := range callers {
-			scene(t, root(t))
+			resetFixtures(t, root(t))
 			var with string
 			switch caller {
 			case "none":
@@ -365,7 +365,7 @@ func TestMatrix(t *testing.T) {
 			}
 			got := result(row.call(as(t, with)))
 			if strings.Contains(got, " ") {
-				// Long answers are listed below the matrix.
+				// Long responses are listed below the matrix.
 				if notes[got] == "" {
 					notes[got] = fmt.Sprintf("(%d)", len(notes)+1)
 					order = append(order, got)

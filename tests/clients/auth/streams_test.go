@@ -6,11 +6,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// A user loses a role while its streams are open. New requests on them are refused at once. This
+// A user loses a role while its streams are open. New requests on them are rejected immediately. This
 // test shows the only difference: etcd keeps an existing watcher, cored cancels it.
 func TestStreamsAfterRevocation(t *testing.T) {
 	ctx := root(t)
-	scene(t, ctx)
+	resetFixtures(t, ctx)
 	auths.UserDelete(ctx, &pb.AuthUserDeleteRequest{Name: "leaver"})
 	must(auths.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "leaver", Password: "secret"}))(t)
 	must(auths.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "leaver", Role: "owner"}))(t)
@@ -47,10 +47,10 @@ func TestStreamsAfterRevocation(t *testing.T) {
 	response := must(watching.Recv())(t)
 	if onCored {
 		if got := shorts[response.CancelReason]; !response.Canceled || got != "denied" {
-			t.Error("the watcher should have ended: ", response)
+			t.Error("the watcher should have been canceled: ", response)
 		}
 	} else if len(response.Events) != 1 {
-		t.Error("the watcher should have gone on: ", response)
+		t.Error("the watcher should have continued: ", response)
 	}
 	if got := create(); !got.Canceled || shorts[got.CancelReason] != "denied" {
 		t.Error("a new watcher: ", got)

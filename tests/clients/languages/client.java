@@ -1,4 +1,4 @@
-// The program that README.md describes, with the client `jetcd`.
+// The test that README.md describes, with the client `jetcd`.
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import io.etcd.jetcd.ByteSequence;
@@ -55,7 +55,7 @@ class Program {
     }
 
     static void oneMember() throws Exception {
-        refused(connect("wrong").getKVClient().get(bytes("x")),
+        assertRejected(connect("wrong").getKVClient().get(bytes("x")),
             "etcdserver: authentication failed, invalid user ID or password");
         var client = connect("secret");
         var kv = client.getKVClient();
@@ -65,12 +65,12 @@ class Program {
         equal(values(await(kv.get(key(""), GetOption.builder().isPrefix(true).build()))), List.of("1", "2"));
 
         for (var expected : List.of(true, false)) {
-            var answer = await(kv.txn()
+            var response = await(kv.txn()
                 .If(new Cmp(key("a"), Cmp.Op.EQUAL, CmpTarget.value(bytes("1"))))
                 .Then(Op.put(key("a"), bytes("3"), PutOption.DEFAULT))
                 .Else(Op.delete(key("a"), DeleteOption.DEFAULT))
                 .commit());
-            equal(answer.isSucceeded(), expected);
+            equal(response.isSucceeded(), expected);
         }
         equal(values(await(kv.get(key("a")))), List.of());
 
@@ -100,7 +100,7 @@ class Program {
         var waits = locks.lock(key("lock"), second);
         try {
             waits.get(200, TimeUnit.MILLISECONDS);
-            throw new AssertionError("two hold the same lock");
+            throw new AssertionError("two clients hold the same lock");
         } catch (TimeoutException expected) {
             await(locks.unlock(held));
         }
@@ -108,7 +108,7 @@ class Program {
 
         System.out.println("revoke");
         System.in.read();
-        refused(kv.get(key("a")), "etcdserver: permission denied");
+        assertRejected(kv.get(key("a")), "etcdserver: permission denied");
     }
 
     static int written = 0;
@@ -128,8 +128,8 @@ class Program {
         }
         var expected = numbers(written);
         equal(values(await(client.getKVClient().get(key(""), GetOption.builder().isPrefix(true).build()))), expected);
-        // If its member was killed, the watcher goes on at another one. A write that was not acknowledged may have
-        // happened, too, so values may come twice.
+        // If its member was killed, the watcher resumes on another member. A write that was not acknowledged may have
+        // been applied anyway, so values may appear twice.
         var seen = new LinkedHashSet<String>();
         while (!seen.contains(expected.get(written - 1))) {
             seen.addAll(events.poll(30, TimeUnit.SECONDS));
@@ -147,7 +147,7 @@ class Program {
         return values;
     }
 
-    /** Writes the next key, again and again until it is acknowledged. */
+    /** Writes the next key, retrying until it is acknowledged. */
     static void write(Client client) throws Exception {
         long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(30);
         while (true) {
@@ -164,13 +164,13 @@ class Program {
         }
     }
 
-    static <T> T await(CompletableFuture<T> answer) throws Exception {
-        return answer.get(10, TimeUnit.SECONDS);
+    static <T> T await(CompletableFuture<T> response) throws Exception {
+        return response.get(10, TimeUnit.SECONDS);
     }
 
-    static void refused(CompletableFuture<?> answer, String expected) throws Exception {
+    static void assertRejected(CompletableFuture<?> response, String expected) throws Exception {
         try {
-            await(answer);
+            await(response);
         } catch (ExecutionException error) {
             var causes = Stream.<Throwable>iterate(error, cause -> cause != null, Throwable::getCause);
             if (causes.anyMatch(cause -> cause.getMessage().contains(expected))) {
@@ -178,7 +178,7 @@ class Program {
             }
             throw error;
         }
-        throw new AssertionError("it was not refused");
+        throw new AssertionError("the call was not rejected");
     }
 
     static void equal(Object found, Object expected) {
@@ -187,8 +187,8 @@ class Program {
         }
     }
 
-    static List<String> values(GetResponse answer) {
-        return answer.getKvs().stream().map(Program::text).collect(Collectors.toList());
+    static List<String> values(GetResponse response) {
+        return response.getKvs().stream().map(Program::text).collect(Collectors.toList());
     }
 
     static List<String> numbers(int end) {

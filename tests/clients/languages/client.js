@@ -1,4 +1,4 @@
-// The program that README.md describes, with the client `etcd3`.
+// The test that README.md describes, with the client `etcd3`.
 const assert = require("assert");
 const { once } = require("events");
 const fs = require("fs");
@@ -12,7 +12,7 @@ const connect = (password = "secret") =>
     auth: { username: user, password },
     defaultCallOptions: (call) => (call.isStream ? {} : { deadline: Date.now() + 10000 }),
   });
-const answer = () => new Promise((resolve) => process.stdin.once("data", resolve));
+const runnerReply = () => new Promise((resolve) => process.stdin.once("data", resolve));
 
 async function oneMember() {
   await assert.rejects(connect("wrong").get("x"), /authentication failed, invalid user ID or password/);
@@ -56,14 +56,14 @@ async function oneMember() {
   await client.lock(`${user}/lock`).do(() => {});
 
   console.log("revoke");
-  await answer();
+  await runnerReply();
   await assert.rejects(client.get(`${user}/a`), /etcdserver: permission denied/);
 }
 
 async function threeMembers() {
   const client = connect();
   let written = 0;
-  // Writes the next key, again and again until it is acknowledged.
+  // Writes the next key, retrying until it is acknowledged.
   const write = async () => {
     for (const deadline = Date.now() + 30000; ; await new Promise((resolve) => setTimeout(resolve, 50))) {
       try {
@@ -74,22 +74,22 @@ async function threeMembers() {
       }
     }
   };
-  // These go to all members. A member learns of a login a moment later, and this client logs in again for a write, but not
+  // These go to all members. A new token reaches the others a moment later, and this client reauthenticates for a write, but not
   // for a watch.
   for (let i = 0; i < 100; i++) await write();
   const watcher = client.watch().prefix(`${user}/`).startRevision(1).watcher();
-  // A write that was not acknowledged may have happened, too, so values may come twice.
+  // A write that was not acknowledged may still have been applied, so values may appear twice.
   const seen = new Set();
   watcher.on("data", ({ events }) => events.forEach((event) => seen.add(event.kv.value.toString())));
   await once(watcher, "connected");
   console.log("kill");
-  let answered = false;
-  answer().then(() => (answered = true));
-  while (!answered) await write();
+  let replied = false;
+  runnerReply().then(() => (replied = true));
+  while (!replied) await write();
   for (let i = 0; i < 100; i++) await write();
   const expected = [...Array(written).keys()].map(String);
   assert.deepEqual(Object.values(await client.getAll().prefix(`${user}/`).strings()), expected);
-  // If its member was killed, the watcher goes on at another one.
+  // If its member was killed, the watcher resumes on another member.
   while (!seen.has(expected[written - 1])) await once(watcher, "data");
   assert.deepEqual([...seen], expected);
 }

@@ -52,7 +52,7 @@ func TestTheGatewayIgnoresCommonNames(t *testing.T) {
 		{"unknown.1", "a", invalid, invalid},
 	} {
 		if os.Getenv("CLIENTS_SERVER") != "cored" {
-			// etcd refuses everything that comes with a common name, even with a token.
+			// etcd rejects everything that comes with a common name, even with a token.
 			c.gateway = "CommonName of client sending a request against gateway will be ignored"
 		}
 		body := `{"key": "` + map[string]string{"a": "YQ==", "b": "Yg=="}[c.key] + `"}`
@@ -63,15 +63,15 @@ func TestTheGatewayIgnoresCommonNames(t *testing.T) {
 			request.Header.Set("Authorization", c.token)
 			ctx = metadata.AppendToOutgoingContext(ctx, "token", c.token)
 		}
-		answer, err := browser.Do(request)
-		check(answer, err)
-		text, err := io.ReadAll(answer.Body)
+		response, err := browser.Do(request)
+		check(response, err)
+		text, err := io.ReadAll(response.Body)
 		check(text, err)
-		answer.Body.Close()
-		if (answer.StatusCode == 200) != (c.gateway == "") || !strings.Contains(string(text), c.gateway) {
-			t.Errorf("gateway, token %q, key %s: %d %s", c.token, c.key, answer.StatusCode, text)
+		response.Body.Close()
+		if (response.StatusCode == 200) != (c.gateway == "") || !strings.Contains(string(text), c.gateway) {
+			t.Errorf("gateway, token %q, key %s: %d %s", c.token, c.key, response.StatusCode, text)
 		}
-		// For gRPC, the certificate counts if there is no token.
+		// For gRPC, the certificate identifies the user if there is no token.
 		_, err = client.Get(ctx, c.key)
 		if (err == nil) != (c.grpc == "") || err != nil && !strings.Contains(err.Error(), c.grpc) {
 			t.Errorf("gRPC, token %q, key %s: %v", c.token, c.key, err)

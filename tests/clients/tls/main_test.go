@@ -102,17 +102,17 @@ func TestSessionsAreResumed(t *testing.T) {
 		for _, resumed := range []bool{false, true} {
 			// Each request uses a new connection.
 			client := http.Client{Transport: &http.Transport{TLSClientConfig: config.Clone(), DisableKeepAlives: true, ForceAttemptHTTP2: true}}
-			answer, err := client.Get("https://" + endpoint + "/health")
+			response, err := client.Get("https://" + endpoint + "/health")
 			if err != nil {
 				t.Fatal(err)
 			}
-			body, err := io.ReadAll(answer.Body)
-			answer.Body.Close()
+			body, err := io.ReadAll(response.Body)
+			response.Body.Close()
 			if err != nil || !strings.Contains(string(body), `"health":"true"`) {
 				t.Fatalf("%s: %v", body, err)
 			}
-			if answer.ProtoMajor != 2 || answer.TLS.DidResume != resumed {
-				t.Fatalf("%s with %s, resumed: %v", answer.Proto, tls.VersionName(version), answer.TLS.DidResume)
+			if response.ProtoMajor != 2 || response.TLS.DidResume != resumed {
+				t.Fatalf("%s with %s, resumed: %v", response.Proto, tls.VersionName(version), response.TLS.DidResume)
 			}
 		}
 	}

@@ -79,7 +79,7 @@ func StartEtcd(config *Config) (*Etcd, error) {
 	return &Etcd{Server: server}, nil
 }
 
-// supervise reads the log until the process exits. An exit that no test has asked for fails the whole run.
+// supervise reads the log until the process exits. An unexpected exit fails the whole run.
 func (s *Server) supervise(command *exec.Cmd, log *bufio.Scanner) {
 	var lines []string
 	for isReady := false; log.Scan(); {
