@@ -213,7 +213,7 @@ func TestManyLeasesExpireTogether(t *testing.T) {
 		}
 		put(t, at+"beside", "")
 	}
-	speed("ended", began)
+	speed("expired", began)
 	inParallel(t, count, func(n int) error {
 		for {
 			left, err := client.TimeToLive(ctx, ids[n])
