@@ -39,7 +39,7 @@ fn the_page_calls_methods_that_exist() {
         assert_eq!(METHODS[routes[path]].name, *name, "{path}");
     }
     let calls =
-        ["call('", "post('", "beginning('"].into_iter().flat_map(|call| code.split(call).skip(1));
+        ["call('", "post('", "readHead('"].into_iter().flat_map(|call| code.split(call).skip(1));
     let called: Vec<&str> = calls.filter_map(|rest| rest.split('\'').next()).collect();
     assert!(called.len() >= named.len(), "{called:?}");
     for path in called {
