@@ -14,7 +14,7 @@
 //! redo            the replicated records             mvcc     keys and their versions
 //! txn             evaluates transactions             watch    watchers and their events
 //! lease           leases and their deadlines         auth     users, roles and permissions
-//! cluster         member names, URLs and IDs
+//! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
 //! ```
 //!
 //! Two places in `mvcc` allow `unsafe`, both for measured costs that their comments give: a byte
@@ -26,6 +26,7 @@ pub mod cluster;
 pub mod format_version;
 pub mod lease;
 pub mod limits;
+mod message_fields;
 pub mod mvcc;
 pub mod redo;
 pub mod sizes;

@@ -21,12 +21,12 @@ use cored_store::redo::fields::{Field, Tagged};
 use cored_store::redo::{Malformed, Reader};
 use cored_store::{fields, variants};
 
+use crate::engine::{Asker, Frontier, PeerMessage};
 use crate::lane::{Committed, Cut, RaftMessage};
 use crate::request::validate;
 use crate::request::{
     Answer, Error, MemberChange, MemberError, RangeReply, Reply, Request, RequestId, StatusReply,
 };
-use crate::{Asker, Frontier, PeerMessage};
 
 variants! { PeerMessage {
     1 Raft(lane, message as raft),

@@ -8,7 +8,6 @@
 mod chunks;
 mod decode;
 pub mod fields;
-mod message_fields;
 mod text;
 
 pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};

@@ -1,10 +1,10 @@
-//! The encodings of this crate's types that occur only in messages between members. The rest of that format is in the
-//! engine's `codec`; errors share one range of tags with those listed there.
+//! The encodings of this crate's types that occur only in messages between members. The rest of
+//! that format is in the engine's `codec`; errors share one range of tags with those listed there.
 
-use super::fields::{Field, string};
-use super::{Configuration, Malformed, Reader, Record, Seen};
 use crate::auth::{Command, Forbidden, Hash, Login, Permit, Principal, Refusal as AuthRefusal};
 use crate::format_version::Release;
+use crate::redo::fields::{Field, string};
+use crate::redo::{self, Configuration, Malformed, Reader, Record, Seen};
 use crate::txn::Refusal;
 use crate::{fields, variants, written_as};
 
@@ -64,7 +64,7 @@ written_as! {
 impl Field for Configuration {
     fn put(&self, out: &mut Vec<u8>) {
         let mut record = Vec::new();
-        super::encode(&mut record, &Record::Members(self.clone()), Release::OLDEST);
+        redo::encode(&mut record, &Record::Members(self.clone()), Release::OLDEST);
         string(out, &record);
     }
 
