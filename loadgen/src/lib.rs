@@ -1,5 +1,8 @@
 //! A load generator for any server with the etcd v3 API.
 //!
+//! **Invariant.** It uses only the public API, so results for cored and etcd are comparable.
+//! **It must not know** about the server's internals.
+//!
 //! In a *closed loop*, each client sends its next request when the previous response arrives, which
 //! measures the server's maximum throughput. In an *open loop*, a schedule decides when each
 //! request is due regardless of earlier responses, which measures the latency that users see at a

@@ -1,6 +1,7 @@
 //! The etcd v3 API as Rust types, one module per protobuf package.
 //!
-//! Everything here is generated at build time from the `.proto` files in `proto/`.
+//! **Invariant.** The types are generated at build time from the `.proto` files in `proto/`, so
+//! they have etcd's wire format. **It must not know** any other crate of cored, or do I/O.
 
 pub mod shape;
 

@@ -1,10 +1,13 @@
 //! A write-ahead log: a durable sequence of byte records.
 //!
 //! A [`Log`] batches opaque records into groups, writes each group with one aligned write, and
-//! reports the latest durable record. Opening the log replays every record that was ever reported
-//! durable, in order, or fails with the location of the corruption. The log knows nothing about
-//! Raft, keys or clients. Only `open`, `wait`, `flush` and `close` block. It reads no clock: the
-//! caller passes the time to [`Log::tick`].
+//! reports the latest durable record.
+//!
+//! **Invariants.** Opening the log replays every record that was ever reported durable, in order,
+//! or fails with the location of the corruption. Only `open`, `wait`, `flush` and `close` block.
+//!
+//! **It must not know** about Raft, keys or clients. It reads no clock: the caller passes the time
+//! to [`Log::tick`].
 //!
 //! ```text
 //! append ─▶ forming group ─▶ submit ─▶ one write ─▶ complete ─▶ durable sequence

@@ -1,7 +1,8 @@
-//! `coredctl`, the command-line tool: a superset of etcdctl and etcdutl. It reaches running members
-//! only through their API. Invoked as `etcdctl` or `etcdutl`, it reproduces their output exactly.
+//! `coredctl`, the command-line tool: a superset of etcdctl and etcdutl. Invoked as `etcdctl` or
+//! `etcdutl`, it reproduces their output exactly.
 //!
-//! **It must not know** about the server's API layer, transport or drive loop.
+//! **Invariant.** It reaches running members only through their API. **It must not know** about the
+//! server's API layer, transport or drive loop.
 //!
 //! ```text
 //! args, flags          the command line

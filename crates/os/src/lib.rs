@@ -1,6 +1,7 @@
 //! What the process learns from the operating system: CPUs, memory, resource limits and time.
 //!
-//! **It must not know** any other crate of cored. The deterministic crates must not depend on it.
+//! **Invariant.** The deterministic crates do not depend on it. **It must not know** any other
+//! crate of cored.
 
 mod clock;
 mod machine;

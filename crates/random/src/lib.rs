@@ -2,6 +2,7 @@
 //!
 //! **Invariant.** A seed gives the same numbers on every machine and in every release, so a failing
 //! seed stays reproducible. The numbers are predictable: **never use them for secrets.**
+//! **It must not know** any source of entropy: the caller provides the seed.
 #![forbid(unsafe_code)]
 
 use rand_xoshiro::SplitMix64;
