@@ -1,5 +1,5 @@
-//! Checks that the sources follow our rules: the direction of `use` between modules, no I/O in the
-//! engine, no unfinished code, valid links, and the length of files.
+//! Checks the rules that Cargo cannot enforce: the order of modules within `store` and `engine`, no
+//! I/O in those crates, no unfinished code, valid links, and the size of files and functions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,44 +9,60 @@ const LINES_MAX: usize = 630;
 /// The same for a file that has only tests.
 const TEST_LINES_MAX: usize = 700;
 
-/// Longer functions do not fit on a screen. In these folders there are none.
+/// Longer functions do not fit on a screen. The limit applies below these paths.
 const FUNCTION_LINES_MAX: usize = 70;
-const SHORT_FUNCTIONS: &[&str] = &["src/engine/", "src/node/", "src/storage/"];
+const SHORT_FUNCTIONS: &[&str] = &["crates/engine/src/engine/", "crates/disk/src/", "src/node/"];
 
 /// Files that may be longer, with the reason.
 const LONG: &[(&str, &str)] = &[(
-    "src/watch/hub/tests/model.rs",
+    "crates/store/src/watch/hub/tests/model.rs",
     "the model of the hub, its shards and its clients belongs together",
 )];
 
-/// The modules of `src/` in layers, from bottom to top. A module uses only modules of its own and
-/// of lower layers.
-const LAYERS: &[&[&str]] = &[
-    &["config", "keys", "metrics", "release", "sizes"],
-    &["redo"],
-    &["mvcc", "lease", "auth", "watch", "cluster"],
-    &["lane"],
-    &["checkpoint", "order", "txn", "route"],
-    &["backup", "control", "request"],
-    &["replay", "shard"],
-    &["engine"],
-    // From here on with I/O.
-    &["dns", "runtime", "turns"],
-    &["tls"],
-    &["api", "client", "follow"],
-    &["front", "peer"],
-    &["node", "storage"],
-    &["ctl"],
+/// Directories, each with its path in Rust and its modules from bottom to top. A module may use
+/// only those before it, and must name them: a re-export from the parent could hide a cycle.
+const MODULE_ORDER: &[(&str, &str, &str)] = &[
+    (
+        "crates/store/src/",
+        "crate::",
+        // `fields`, `variants` and `written_as` are `redo`'s macros, which Rust exports at the root.
+        "types limits sizes format_version fields variants written_as redo cluster auth lease mvcc \
+         txn watch message_fields",
+    ),
+    (
+        "crates/engine/src/",
+        "crate::",
+        "lane order request route checkpoint_format control_state shard replay engine codec",
+    ),
 ];
 
-/// Exceptions to this rule, with the reason.
-const EXCEPTIONS: &[(&str, &str, &str)] = &[
-    ("src/follow/copy.rs", "storage", "makes the data directory of a member at its first start"),
-    ("src/follow/error.rs", "node", "an error at that time ends the member"),
-];
+/// The crates without I/O, threads, clocks or randomness.
+const DETERMINISTIC: &[&str] = &["crates/store/", "crates/engine/"];
 
-/// Layers without I/O, threads and clocks.
-const PURE_LAYERS: std::ops::RangeInclusive<usize> = 1..=7;
+/// All that those crates may depend on. None of these does I/O.
+const DETERMINISTIC_DEPENDENCIES: &str =
+    "bytes cored-proto cored-store crc32c prost raft rkyv sha1 slog thiserror";
+
+/// Each executor, and the paths that may name it. The rest of the server uses `cored_net::runtime`,
+/// so that it runs on both.
+const EXECUTORS: &[(&str, &[&str])] = &[
+    ("glommio", &["crates/net/src/runtime/"]),
+    (
+        "tokio",
+        &[
+            "crates/net/src/runtime/",
+            // Clients, which run on their own threads.
+            "crates/ctl/",
+            "crates/http2/src/client.rs",
+            "crates/net/src/client/",
+            "crates/net/src/testing.rs",
+            "loadgen/",
+            // The standby's replicator, which is also a client, and the channel to it.
+            "src/follow/",
+            "crates/api/src/upstream.rs",
+        ],
+    ),
+];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -55,10 +71,10 @@ fn root() -> &'static Path {
 /// All files with this extension, with their paths relative to the root.
 fn files(extension: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    let mut folders = vec![root().to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        let mut entries: Vec<PathBuf> = fs::read_dir(&folder)
-            .expect("a folder")
+    let mut directories = vec![root().to_path_buf()];
+    while let Some(directory) = directories.pop() {
+        let mut entries: Vec<PathBuf> = fs::read_dir(&directory)
+            .expect("a directory")
             .map(|entry| entry.expect("an entry").path())
             .collect();
         entries.sort();
@@ -66,7 +82,7 @@ fn files(extension: &str) -> Vec<(String, String)> {
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
             if path.is_dir() {
                 if name != "target" && name != ".git" && !name.ends_with(".etcd") {
-                    folders.push(path);
+                    directories.push(path);
                 }
             } else if path.extension().is_some_and(|e| e == extension) {
                 let text = fs::read_to_string(&path).expect("text");
@@ -83,8 +99,8 @@ fn files(extension: &str) -> Vec<(String, String)> {
 fn test_only_files(files: &[(String, String)]) -> Vec<String> {
     let mut found = Vec::new();
     for (path, text) in files {
-        let folder = match path.strip_suffix("/mod.rs").or(path.strip_suffix("/lib.rs")) {
-            Some(folder) => folder.to_owned(),
+        let directory = match path.strip_suffix("/mod.rs").or(path.strip_suffix("/lib.rs")) {
+            Some(directory) => directory.to_owned(),
             None => path.trim_end_matches(".rs").to_owned(),
         };
         let mut lines = text.lines().peekable();
@@ -92,7 +108,10 @@ fn test_only_files(files: &[(String, String)]) -> Vec<String> {
             let next = lines.peek().copied().unwrap_or_default().trim().trim_start_matches("pub ");
             let name = next.strip_prefix("mod ").and_then(|rest| rest.strip_suffix(';'));
             if let Some(name) = name.filter(|_| line.trim() == "#[cfg(test)]") {
-                found.extend([format!("{folder}/{name}.rs"), format!("{folder}/{name}/mod.rs")]);
+                found.extend([
+                    format!("{directory}/{name}.rs"),
+                    format!("{directory}/{name}/mod.rs"),
+                ]);
             }
         }
     }
@@ -169,12 +188,8 @@ fn without_comment_and_text(line: &str) -> String {
     out
 }
 
-/// The module of a file in `src/`, with its layer.
-fn module(path: &str) -> Option<(usize, &str)> {
-    let name = path.strip_prefix("src/")?;
-    let name = name.split('/').next()?.trim_end_matches(".rs");
-    let layer = LAYERS.iter().position(|modules| modules.contains(&name))?;
-    Some((layer, name))
+fn is_below(path: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| path.starts_with(prefix))
 }
 
 fn fail_if_any(wrong: &[String]) {
@@ -182,31 +197,25 @@ fn fail_if_any(wrong: &[String]) {
 }
 
 #[test]
-fn every_module_has_a_layer() {
+fn modules_use_only_the_modules_below_them() {
     let mut wrong = Vec::new();
-    for (path, _) in files("rs") {
-        let is_root = ["src/lib.rs", "src/main.rs"].contains(&path.as_str())
-            || path.starts_with("src/bin/")
-            || path.starts_with("src/sim/");
-        if path.starts_with("src/") && !is_root && module(&path).is_none() {
-            wrong.push(format!("{path}: its module is in no layer"));
-        }
-    }
-    fail_if_any(&wrong);
-}
-
-#[test]
-fn modules_use_only_lower_layers() {
-    let mut wrong = Vec::new();
-    for (path, code) in all_code() {
-        let Some((layer, _)) = module(&path) else { continue };
-        for (number, line) in code.iter().enumerate() {
-            for other in named_modules(line) {
-                let theirs = LAYERS.iter().position(|modules| modules.contains(&other));
-                let excused =
-                    EXCEPTIONS.iter().any(|(file, module, _)| *file == path && *module == other);
-                if theirs.is_some_and(|theirs| theirs > layer) && !excused {
-                    wrong.push(format!("{path}:{}: names `{other}`, a higher layer", number + 1));
+    for (path, code) in all_code().iter().filter(|(_, code)| !code.is_empty()) {
+        for (directory, parent, order) in MODULE_ORDER {
+            let Some(file) = path.strip_prefix(directory) else { continue };
+            if ["lib.rs", "mod.rs"].contains(&file) {
+                continue;
+            }
+            let order: Vec<&str> = order.split_whitespace().collect();
+            let Some(rank) = order.iter().position(|module| *module == word(file)) else {
+                wrong.push(format!("{path}: its module is missing from MODULE_ORDER"));
+                continue;
+            };
+            let supers = "super::".repeat(file.trim_end_matches("/mod.rs").split('/').count());
+            // In an inline module, `super` is the file itself.
+            let code = code.join("\n").replace("    use super::", "");
+            for name in [*parent, &supers].iter().flat_map(|prefix| names_after(&code, prefix)) {
+                if name != "super" && !order[..=rank].contains(&name) {
+                    wrong.push(format!("{path}: `{parent}{name}` is not a module below it"));
                 }
             }
         }
@@ -214,18 +223,27 @@ fn modules_use_only_lower_layers() {
     fail_if_any(&wrong);
 }
 
-/// The modules that a line names with `crate::…`, also in grouped imports.
-fn named_modules(line: &str) -> Vec<&str> {
-    let mut modules = Vec::new();
-    for part in line.split("crate::").skip(1) {
-        if let Some(group) = part.strip_prefix('{') {
-            let group = group.split('}').next().unwrap_or(group);
-            modules.extend(group.split(',').map(|item| word(item.trim())));
-        } else {
-            modules.push(word(part));
+/// The next segment of every path that starts with `prefix`, including those in `prefix{a, b::C}`.
+fn names_after<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
+    let mut names = Vec::new();
+    for (at, _) in code.match_indices(prefix).filter(|(at, _)| !code[..*at].ends_with([':', '$'])) {
+        let rest = &code[at + prefix.len()..];
+        if !rest.starts_with('{') {
+            names.push(word(rest));
+            continue;
+        }
+        let mut depth = 0;
+        for (at, c) in rest.char_indices() {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            match (c, depth) {
+                (_, 0) => break,
+                ('{' | ',', 1) => names.push(word(rest[at + 1..].trim_start())),
+                _ => {}
+            }
         }
     }
-    modules
+    names.retain(|name| !name.is_empty());
+    names
 }
 
 fn word(text: &str) -> &str {
@@ -234,55 +252,68 @@ fn word(text: &str) -> &str {
 }
 
 #[test]
-fn the_engine_does_no_io() {
+fn the_deterministic_crates_do_no_io() {
+    const STD_MODULES: &[&str] = &["env", "fs", "net", "os", "process", "thread", "time"];
     const FORBIDDEN: &[&str] = &[
         "async ",
         ".await",
-        "glommio",
-        "hyper",
-        "tokio",
-        "std::fs",
-        "std::net",
-        "std::thread",
-        "std::process",
-        "std::env",
-        "Instant::now",
+        "Instant",
         "SystemTime",
-        "std::time::Instant",
-        "rand::",
-        "getrandom",
         "RandomState",
+        "stdin",
+        "stdout",
+        "stderr",
+        "print!",
         "println!",
-        "eprintln!",
     ];
     let mut wrong = Vec::new();
-    for (path, code) in all_code() {
-        if !module(&path).is_some_and(|(layer, _)| PURE_LAYERS.contains(&layer)) {
-            continue;
-        }
-        for (number, line) in code.iter().enumerate() {
-            for call in FORBIDDEN.iter().filter(|call| has_word(line, call)) {
-                wrong.push(format!("{path}:{}: `{call}` in a layer without I/O", number + 1));
-            }
+    for (path, code) in all_code().iter().filter(|(path, _)| is_below(path, DETERMINISTIC)) {
+        let code = code.join(" ");
+        let modules = names_after(&code, "std::").into_iter().filter(|it| STD_MODULES.contains(it));
+        for name in modules.chain(FORBIDDEN.iter().copied().filter(|it| has_word(&code, it))) {
+            wrong.push(format!("{path}: `{name}` in a deterministic crate"));
         }
     }
     fail_if_any(&wrong);
 }
 
 #[test]
-fn only_the_runtime_names_the_executors() {
+fn the_deterministic_crates_have_no_dependency_that_does_io() {
+    let mut wrong = Vec::new();
+    for (path, text) in files("toml").iter().filter(|(path, _)| is_below(path, DETERMINISTIC)) {
+        for (name, _) in dependencies(text, |table| !table.contains("dev-dependencies")) {
+            if !DETERMINISTIC_DEPENDENCIES.split(' ').any(|allowed| allowed == name) {
+                wrong.push(format!("{path}: {name} is not in DETERMINISTIC_DEPENDENCIES"));
+            }
+        }
+    }
+    fail_if_any(&wrong);
+}
+
+/// The dependencies in the selected tables of a manifest, each with whether it has a comment. One
+/// comment may cover several lines below it.
+fn dependencies(manifest: &str, is_selected: impl Fn(&str) -> bool) -> Vec<(&str, bool)> {
+    let (mut found, mut inside, mut commented) = (Vec::new(), false, false);
+    for line in manifest.lines() {
+        if line.starts_with('[') {
+            assert!(!line.contains("dependencies."), "{line}: use an inline table");
+            inside = line.ends_with("dependencies]") && is_selected(line);
+        } else if inside && line.starts_with(char::is_alphabetic) {
+            let name = line.split(['.', ' ', '=']).next().unwrap_or(line);
+            found.push((name, commented || line.contains('#')));
+        }
+        commented = line.starts_with('#') || commented && !line.is_empty();
+    }
+    found
+}
+
+#[test]
+fn only_the_runtime_and_the_clients_name_an_executor() {
     let mut wrong = Vec::new();
     for (path, code) in all_code() {
-        // The client of coredctl. A member uses it before it has executors, and in the thread that follows a cluster.
-        let is_client =
-            ["src/ctl/", "src/client/", "src/follow/"].iter().any(|at| path.starts_with(at));
-        let outside = is_client || path.starts_with("src/bin/");
-        if !path.starts_with("src/") || path.starts_with("src/runtime/") || outside {
-            continue;
-        }
-        for (number, line) in code.iter().enumerate() {
-            for name in ["glommio", "tokio"].iter().filter(|name| has_word(line, name)) {
-                wrong.push(format!("{path}:{}: `{name}` outside of src/runtime", number + 1));
+        for (name, _) in EXECUTORS.iter().filter(|(_, allowed)| !is_below(&path, allowed)) {
+            if code.iter().any(|line| has_word(line, name)) {
+                wrong.push(format!("{path}: names `{name}`; use `cored_net::runtime`"));
             }
         }
     }
@@ -341,6 +372,21 @@ fn every_file_begins_with_a_description() {
 }
 
 #[test]
+fn every_crate_begins_with_its_invariants_and_what_it_must_not_know() {
+    let mut wrong = Vec::new();
+    for (path, text) in files("rs").iter().filter(|(path, _)| path.ends_with("/src/lib.rs")) {
+        let description: Vec<_> = text.lines().map_while(|line| line.strip_prefix("//!")).collect();
+        let description = description.concat();
+        for part in ["**Invariant", "**It must not know**"] {
+            if !description.contains(part) {
+                wrong.push(format!("{path}: its description has no `{part}`"));
+            }
+        }
+    }
+    fail_if_any(&wrong);
+}
+
+#[test]
 fn files_are_not_too_long() {
     let mut wrong = Vec::new();
     for (path, text) in files("rs") {
@@ -363,7 +409,7 @@ fn files_are_not_too_long() {
 fn functions_are_not_too_long() {
     let mut wrong = Vec::new();
     for (path, code) in all_code() {
-        if !SHORT_FUNCTIONS.iter().any(|folder| path.starts_with(folder)) {
+        if !is_below(&path, SHORT_FUNCTIONS) {
             continue;
         }
         for (number, line) in code.iter().enumerate().filter(|(_, line)| has_word(line, "fn ")) {
@@ -399,13 +445,13 @@ fn unsafe_code_has_a_safety_comment() {
 fn links_are_valid() {
     let mut wrong = Vec::new();
     for (path, text) in files("md") {
-        let folder = root().join(&path).parent().expect("a folder").to_path_buf();
+        let directory = root().join(&path).parent().expect("a directory").to_path_buf();
         for link in links(&text) {
             let target = link.split('#').next().unwrap_or_default();
             if target.is_empty() || target.contains("://") || target.starts_with("mailto:") {
                 continue;
             }
-            if !folder.join(target).exists() {
+            if !directory.join(target).exists() {
                 wrong.push(format!("{path}: {link} does not exist"));
             }
         }
@@ -456,11 +502,14 @@ fn tests_that_need_an_etcd_run_in_ci() {
     let script = fs::read_to_string(root().join(".ci/run")).expect("a script");
     let mut wrong = Vec::new();
     for (path, text) in files("rs") {
-        if text.lines().any(|line| line == r#"#[ignore = "needs an etcd"]"#) {
-            let name = path.split(['/', '.']).nth(1).expect("a file in tests/");
-            let flag = format!("--test {name} ");
-            if !script.lines().any(|line| line.contains(&flag) && line.contains("--ignored")) {
-                wrong.push(format!("{path}: .ci/run has no `{flag}-- --ignored`"));
+        if text.lines().any(|line| line.trim() == r#"#[ignore = "needs an etcd"]"#) {
+            let name = path.split(['/', '.']).nth(2).expect("a module of tests/integration");
+            let filter = format!(" {name}::");
+            let runs = |line: &str| {
+                ["--test integration ", " --ignored", &filter].iter().all(|it| line.contains(it))
+            };
+            if !script.lines().any(runs) {
+                wrong.push(format!("{path}: .ci/run does not run{filter} with `--ignored`"));
             }
         }
     }
@@ -468,27 +517,15 @@ fn tests_that_need_an_etcd_run_in_ci() {
 }
 
 #[test]
-fn dependencies_have_comments() {
+fn third_party_dependencies_have_a_reason() {
+    let workspace = fs::read_to_string(root().join("Cargo.toml")).expect("a manifest");
+    let shared = dependencies(&workspace, |table| table == "[workspace.dependencies]");
     let mut wrong = Vec::new();
-    for manifest in ["Cargo.toml", "proto/Cargo.toml", "wal/Cargo.toml", "loadgen/Cargo.toml"] {
-        let text = fs::read_to_string(root().join(manifest)).expect("a manifest");
-        let (mut inside, mut commented) = (false, false);
-        for line in text.lines() {
-            if line.starts_with('[') {
-                inside = line == "[dependencies]";
-            } else if inside && line.starts_with('#') {
-                commented = true;
-                continue;
-            } else if inside
-                && line.contains('=')
-                && !line.starts_with(' ')
-                && !commented
-                && !line.contains('#')
-            {
-                wrong.push(format!("{manifest}: {line}: no comment says what it is for"));
+    for (path, text) in files("toml").iter().filter(|(path, _)| path.ends_with("Cargo.toml")) {
+        for (name, commented) in dependencies(text, |_| true) {
+            if !commented && !shared.contains(&(name, true)) && !name.starts_with("cored-") {
+                wrong.push(format!("{path}: no comment says what {name} is for"));
             }
-            // One comment may cover several lines below it.
-            commented = commented && !line.is_empty();
         }
     }
     fail_if_any(&wrong);

@@ -2,8 +2,7 @@
 //!
 //! Each turn collects the inputs that arrived since the last one (completed writes, messages from
 //! cores and peers, requests), calls [`Engine::step`] for each, and executes the [`Effects`].
-//! Between turns the loop waits in [`Drive::arrived`]. It does not interpret requests or log
-//! records.
+//! Between turns the loop waits in [`Drive::arrived`]. It never interprets requests or records.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

@@ -175,17 +175,9 @@ impl Engine {
                 core.want_turn();
             }
             PeerMessage::AskEntries { lane, term, commit, last } => {
-                let limits = core.limits;
-                fx.peers.push((
-                    from,
-                    epoch::lane_election::entries_for(
-                        &core.lane(lane).group,
-                        term,
-                        commit,
-                        last,
-                        limits,
-                    ),
-                ));
+                let (limits, group) = (core.limits, &core.lane(lane).group);
+                let entries = epoch::lane_election::entries_for(group, term, commit, last, limits);
+                fx.peers.push((from, entries));
             }
             PeerMessage::SendEntries { lane, term, previous, entries, last } => {
                 let LaneState { election, group, .. } = core.lane(lane);
