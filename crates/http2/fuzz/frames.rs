@@ -1,7 +1,9 @@
-//! Fuzz target for the test in `tests/frames.rs`. The `run` script builds and starts it.
+//! Fuzz target for the test in `tests/connection/frames.rs`. The `run` script builds and starts it.
 #![no_main]
 
-#[path = "../tests/frames.rs"]
+#[path = "../tests/connection/choices.rs"]
+pub mod choices;
+#[path = "../tests/connection/frames.rs"]
 mod frames;
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| frames::run(&mut frames::choices::Choices::of(bytes)));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| frames::run(&mut choices::Choices::of(bytes)));

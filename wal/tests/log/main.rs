@@ -1,8 +1,10 @@
-//! Tests the log on a simulated disk. Records reported durable must be recovered in order, or
-//! opening must fail with the location of the corruption. Each module covers one kind of failure.
+//! Tests the log. Records reported durable must be recovered in order, or opening must fail with
+//! the location of the corruption. `direct` uses real files. The other tests use a simulated disk,
+//! with one module for each kind of failure.
 
 mod crashes;
 mod damage;
+mod direct;
 mod disk;
 mod failures;
 mod full;

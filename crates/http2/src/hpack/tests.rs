@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::{Decoder, Encoder};
 use crate::head::Head;
 
-#[path = "../../tests/choices/mod.rs"]
+#[path = "../../tests/connection/choices.rs"]
 mod choices;
 use choices::Choices;
 

@@ -1,20 +1,19 @@
 //! Interoperability tests against the `h2` crate, with random headers, bodies, windows and chunk
 //! sizes.
 
-mod choices;
-
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use choices::Choices;
 use cored_http2::client::{self, Client, Error};
 use cored_http2::{Connection, End, Head, Inbox, Limits, Opened};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
+
+use crate::choices::{self, Choices};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

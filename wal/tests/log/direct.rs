@@ -570,8 +570,8 @@ fn acknowledged_records_survive_sigkill(way: Way) {
     let scratch = scratch();
     let path = scratch.path().join("wal");
     let child = match way {
-        Way::Ring => "ring::child_that_appends_until_it_is_killed",
-        Way::Threads => "threads::child_that_appends_until_it_is_killed",
+        Way::Ring => "direct::ring::child_that_appends_until_it_is_killed",
+        Way::Threads => "direct::threads::child_that_appends_until_it_is_killed",
     };
     let mut reported = 0;
     for round in 1..12 {

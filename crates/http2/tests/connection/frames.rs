@@ -2,14 +2,13 @@
 //! must not panic, must send complete frames within the client's window, and must produce the same
 //! output regardless of chunking.
 
-pub mod choices;
-
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use choices::Choices;
 use cored_http2::{Connection, End, Head, Inbox, Limits, PREFACE};
+
+use crate::choices::Choices;
 
 const LIMITS: Limits = Limits {
     streams_max: 20,
@@ -163,12 +162,12 @@ pub fn run(choices: &mut Choices<'_>) {
 
 #[test]
 fn output_is_independent_of_input_chunking() {
-    choices::repeat(2_000, run);
+    crate::choices::repeat(2_000, run);
 }
 
 #[test]
 fn fuzzer_corpus_passes() {
-    for line in include_str!("../fuzz/corpus.txt").lines() {
+    for line in include_str!("../../fuzz/corpus.txt").lines() {
         let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("hexadecimal digits");
         let bytes: Vec<u8> = (0..line.len()).step_by(2).map(byte).collect();
         run(&mut Choices::of(&bytes));
