@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::random::Random;
+use cored_random::Random;
 
 /// Key names: a prefix, then the key's number in decimal, padded with zeros to a fixed length.
 ///
@@ -182,9 +182,9 @@ impl KeyPicker {
                 ((u128::from(rank) * u128::from(self.scatter)) % u128::from(self.count)) as u64
             }
             (Shape::Hot { percent, keys }, _) if random.unit() * 100.0 < percent => {
-                random.below(keys.min(self.count))
+                random.scaled(keys.min(self.count))
             }
-            _ => random.below(self.count),
+            _ => random.scaled(self.count),
         }
     }
 }
@@ -292,7 +292,7 @@ mod tests {
     fn sequential_visits_every_key_once_a_round_across_clients() {
         let one = KeyPicker::new(Shape::Sequential, 5);
         let other = one.clone();
-        let mut random = Random::new(0, 0);
+        let mut random = Random::stream(0, 0);
         let picks: Vec<u64> = (0..10)
             .map(|i| if i % 2 == 0 { one.pick(&mut random, 0) } else { other.pick(&mut random, 1) })
             .collect();
@@ -302,14 +302,14 @@ mod tests {
     #[test]
     fn hot_draws_fall_on_the_first_keys() {
         let picker = KeyPicker::new(Shape::Hot { percent: 90.0, keys: 10 }, 100_000);
-        let mut random = Random::new(3, 0);
+        let mut random = Random::stream(3, 0);
         let hot = (0..10_000).filter(|_| picker.pick(&mut random, 0) < 10).count();
         assert!((8_850..9_150).contains(&hot), "{hot}");
     }
 
     #[test]
     fn own_keys_are_never_shared_and_latest_reads_follow_the_writes() {
-        let mut random = Random::new(3, 0);
+        let mut random = Random::stream(3, 0);
         let own = KeyPicker::new(Shape::Own, 100);
         assert_eq!([7, 8, 7].map(|client| own.pick(&mut random, client)), [7, 8, 7]);
         let latest = KeyPicker::new(Shape::Latest, 1000);
@@ -327,7 +327,7 @@ mod tests {
         for s in [0.5, 0.99, 1.0, 1.5] {
             let n = 50;
             let zipf = Zipf::new(n, s);
-            let mut random = Random::new(11, 0);
+            let mut random = Random::stream(11, 0);
             let draws = 200_000;
             let mut seen = vec![0_f64; n as usize + 1];
             for _ in 0..draws {

@@ -48,7 +48,5 @@ pub mod page;
 pub mod report;
 pub mod screen;
 
-pub mod random;
-
 #[cfg(test)]
 mod fake;

@@ -188,8 +188,9 @@ impl Timer {
 
 #[cfg(test)]
 mod tests {
+    use cored_random::Random;
+
     use super::*;
-    use crate::random::Random;
     use crate::schedule::Arrivals;
 
     fn run<T>(work: impl Future<Output = T>, beside: impl Future<Output = io::Result<()>>) -> T {
@@ -207,7 +208,7 @@ mod tests {
     #[test]
     fn an_idle_client_is_woken_close_to_the_due_time() {
         let timeline = timeline(Duration::from_secs(2));
-        let schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::new(0, 0));
+        let schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::stream(0, 0));
         let pacer = Pacer::new(timeline, None, schedule);
         let mut late: Vec<Duration> = run(
             async {
@@ -228,7 +229,7 @@ mod tests {
     #[test]
     fn a_busy_client_gets_the_backlog_with_its_due_times_and_the_rest_is_reported() {
         let timeline = timeline(Duration::from_millis(100));
-        let schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::new(0, 0));
+        let schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::stream(0, 0));
         let pacer = Pacer::new(timeline, None, schedule);
         let taken = run(
             async {
@@ -256,7 +257,7 @@ mod tests {
         let forever = timeline(Duration::from_secs(3600));
         let left = || Some(Arc::new(AtomicI64::new(3)));
         let closed = Pace::Closed { timeline: forever, left: left() };
-        let schedule = Schedule::new(Arrivals::Even, 10_000.0, 0, 1, Random::new(0, 0));
+        let schedule = Schedule::new(Arrivals::Even, 10_000.0, 0, 1, Random::stream(0, 0));
         let pacer = Pacer::new(forever, left(), schedule);
         let open = Pace::Open(Rc::clone(&pacer));
         for pace in [closed, open] {

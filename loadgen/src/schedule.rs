@@ -1,7 +1,7 @@
 //! The due times of open-loop operations, in nanoseconds since the start of the load. They do not
 //! depend on responses, so a slow server cannot reduce the offered load.
 
-use crate::random::Random;
+use cored_random::Random;
 
 /// How the arrivals of an open loop are spaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn even_arrivals_do_not_drift() {
-        let schedule = Schedule::new(Arrivals::Even, 3.0, 0, 1, Random::new(0, 0));
+        let schedule = Schedule::new(Arrivals::Even, 3.0, 0, 1, Random::stream(0, 0));
         let dues = dues(schedule, 1_000_000 * 1_000_000_000);
         assert_eq!(dues.len(), 3_000_001);
         assert_eq!(dues[3_000_000], 1_000_000 * 1_000_000_000);
@@ -98,7 +98,8 @@ mod tests {
     fn shares_interleave_to_the_whole_rate() {
         let mut all: Vec<u64> = (0..4)
             .flat_map(|share| {
-                let schedule = Schedule::new(Arrivals::Even, 1000.0, share, 4, Random::new(0, 0));
+                let schedule =
+                    Schedule::new(Arrivals::Even, 1000.0, share, 4, Random::stream(0, 0));
                 dues(schedule, 999_999_999)
             })
             .collect();
@@ -109,7 +110,7 @@ mod tests {
 
     #[test]
     fn poisson_arrivals_have_the_rate_and_uneven_gaps() {
-        let schedule = Schedule::new(Arrivals::Poisson, 10_000.0, 0, 1, Random::new(5, 0));
+        let schedule = Schedule::new(Arrivals::Poisson, 10_000.0, 0, 1, Random::stream(5, 0));
         let dues = dues(schedule, 10_000_000_000);
         assert!((98_500..101_500).contains(&dues.len()), "{}", dues.len());
         let short = dues.windows(2).filter(|w| w[1] - w[0] < 50_000).count();
@@ -122,7 +123,7 @@ mod tests {
     /// stall must show a high latency, not just one.
     #[test]
     fn a_pause_of_the_server_delays_everything_that_was_due_meanwhile() {
-        let mut schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::new(0, 0));
+        let mut schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::stream(0, 0));
         let (mut now_ns, mut waited_over_100_ms, mut service_over_100_ms) = (0_u64, 0, 0);
         while now_ns < 5_000_000_000 {
             let Some(due_ns) = schedule.take(now_ns) else {

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cored_http2::client::Call;
 use cored_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
+use cored_random::Random;
 use prost::Message;
 use tokio::task::JoinHandle;
 
 use crate::client::{CallError, Caller, Connection, Login, Rpc};
 use crate::endpoint::Endpoint;
 use crate::pace::{Pace, Pacer, Timeline};
-use crate::random::Random;
 use crate::record::Record;
 use crate::schedule::{Arrivals, Schedule};
 use crate::verify::Acknowledged;
@@ -165,7 +165,7 @@ impl ClientThread {
             Pacing::Closed => None,
             Pacing::Open { rate_per_s, arrivals } => {
                 // Lower stream numbers are used by the clients.
-                let random = Random::new(plan.seed, u64::from(u32::MAX) + u64::from(index));
+                let random = Random::stream(plan.seed, u64::from(u32::MAX) + u64::from(index));
                 let schedule = Schedule::new(arrivals, rate_per_s, index, plan.threads, random);
                 Some(Pacer::new(timeline, left.clone(), schedule))
             }

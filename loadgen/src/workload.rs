@@ -10,11 +10,11 @@ use cored_proto::etcdserverpb::{
     LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,
     TxnResponse, compare, request_op, response_op,
 };
+use cored_random::Random;
 use prost::Message;
 
 use crate::client::Rpc;
 use crate::keyspace::{KeyNames, KeyPicker};
-use crate::random::Random;
 use crate::verify::{TAG_BYTES, write_tag};
 use crate::wire;
 use crate::wire::frame;
@@ -223,12 +223,12 @@ pub struct Workload {
 impl Workload {
     pub fn new(settings: Arc<Settings>, seed: u64, client: u32) -> Workload {
         // Random letters, so that values do not compress well. The same for all clients of a seed.
-        let mut filler = Random::new(seed, u64::MAX);
+        let mut filler = Random::stream(seed, u64::MAX);
         let value: Vec<u8> =
-            (0..settings.value_len_bytes).map(|_| b'a' + filler.below(26) as u8).collect();
+            (0..settings.value_len_bytes).map(|_| b'a' + filler.scaled(26) as u8).collect();
         Workload {
             settings,
-            random: Random::new(seed, u64::from(client)),
+            random: Random::stream(seed, u64::from(client)),
             client,
             tag_base: (u64::from(client) + 1) << 36,
             writes: 0,

@@ -12,6 +12,7 @@ use cored_engine::request::Request;
 use cored_metrics::hot::{Access, Hot};
 use cored_metrics::progress::Mark;
 use cored_proto::etcdserverpb as pb;
+use cored_random::Random;
 use cored_store::watch::WatchInput;
 use pb::request_op::Request as Op;
 
@@ -35,8 +36,7 @@ pub(super) struct Load {
     /// All operations since `adapted_ms`, estimated from the sample.
     operations: u64,
     adapted_ms: u64,
-    /// The xorshift PRNG state.
-    random: u32,
+    random: Random,
     /// The number of the last request that the core has taken.
     taken: u64,
     /// Number of turns that appended to the log.
@@ -51,7 +51,7 @@ impl Default for Load {
             counted: 0,
             operations: 0,
             adapted_ms: 0,
-            random: 0x9e37_79b9,
+            random: Random::new(0),
             taken: 0,
             logged: 0,
         }
@@ -87,10 +87,7 @@ impl Load {
     /// Counts a request by key and picks the next one to sample. The gap is random, because clients
     /// may send requests in a fixed pattern.
     fn sample(&mut self, metrics: &cored_metrics::Core, request: &Request) {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 17;
-        self.random ^= self.random << 5;
-        self.left = self.random % (2 * self.every - 1);
+        self.left = self.random.below(u64::from(2 * self.every - 1)) as u32;
         let mut hot = metrics.hot.lock().unwrap_or_else(PoisonError::into_inner);
         let counted = count_keys(&mut hot, request, f64::from(self.every));
         self.counted += counted;

@@ -11,6 +11,8 @@ use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use cored_random::Random;
+
 use crate::area::{Area, Arrived};
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::{Completion, Disk, SegmentFile, is_full};
@@ -20,7 +22,6 @@ mod image;
 
 pub use faults::{Fault, Odds};
 
-use faults::Random;
 use image::{Image, SECTOR_BYTES};
 
 /// Retired files kept for reuse, with their old content.
@@ -106,7 +107,7 @@ impl MemoryDisk {
     /// An empty, fault-free disk whose operations complete immediately.
     pub fn new(seed: u64) -> MemoryDisk {
         MemoryDisk::from_state(State {
-            random: Random(seed),
+            random: Random::new(seed),
             pace: Pace::AtOnce,
             files: BTreeMap::new(),
             spares: Vec::new(),
@@ -375,7 +376,7 @@ impl State {
 
     fn crash(&mut self, how: Crash) -> State {
         let mut found = State {
-            random: Random(self.random.next()),
+            random: Random::new(self.random.number()),
             pace: self.pace,
             files: self.files.clone(),
             spares: self.spares.clone(),

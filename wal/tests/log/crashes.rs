@@ -1,10 +1,11 @@
 //! Repeated power losses and kills at random points on the same disk, including with two writes in
 //! flight and during recycling.
 
+use cored_random::Random;
 use cored_wal::disk::memory::{Crash, MemoryDisk, Odds, Pace};
 use cored_wal::{Log, Options, Sequence};
 
-use crate::model::{DATA, Model, Opened, Random, STATE, open, options, refusal};
+use crate::model::{DATA, Model, Opened, STATE, open, options, refusal};
 
 #[test]
 fn a_crash_with_two_writes_in_flight_loses_nothing_acknowledged() {
@@ -12,7 +13,7 @@ fn a_crash_with_two_writes_in_flight_loses_nothing_acknowledged() {
         let disk = MemoryDisk::new(seed);
         let mut model = Model::default();
         let mut log = open(&disk, &options()).unwrap().log;
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         for _ in 0..random.below(8) {
             model.append(&mut log, 0, DATA, random.bytes(2000));
             log.flush().unwrap();
@@ -104,7 +105,7 @@ fn recycle_some(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Rando
 
 /// Runs and crashes a log `runs` times on one disk. Returns whether recovery reported corruption.
 fn crash_repeatedly(seed: u64, runs: u64, odds: Odds) -> bool {
-    let mut random = Random(seed ^ 0xfeed);
+    let mut random = Random::new(seed ^ 0xfeed);
     let mut disk = MemoryDisk::new(seed);
     let mut model = Model::default();
     let silent = odds.lost + odds.misdirected + odds.flipped > 0;

@@ -1,15 +1,16 @@
 //! Injects every fault into every operation. A reported fault must lose nothing. A silent fault
 //! must be detected if a later record or seal proves that something is missing.
 
+use cored_random::Random;
 use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Odds, Pace};
 use cored_wal::{Error, Log};
 
-use crate::model::{DATA, Model, Opened, Random, STATE, open, options, refusal};
+use crate::model::{DATA, Model, Opened, STATE, open, options, refusal};
 
 /// A workload that crosses segments, recycles, seals and reopens. Stops at the first error.
 fn work(disk: &MemoryDisk, model: &mut Model) -> Result<(), Error> {
     let options = options();
-    let mut random = Random(5);
+    let mut random = Random::new(5);
     for _ in 0..2 {
         let mut opened = open(disk, &options)?;
         model.judge(&opened).unwrap_or_else(|wrong| panic!("{wrong}"));
@@ -169,7 +170,7 @@ fn failures_while_opening_after_a_crash_lose_nothing() {
         let mut model = Model::default();
         let mut log = open(&disk, &options()).unwrap().log;
         disk.set_pace(Pace::Stepwise);
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         for _ in 0..random.below(30) {
             model.append(&mut log, 0, DATA, random.bytes(random_len(seed)));
             log.submit().unwrap();

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use cored_random::Random;
 use cored_wal::disk::memory::MemoryDisk;
 use cored_wal::{Error, Log, Options, Owner, Recovered, Sequence};
 
@@ -10,32 +11,6 @@ use cored_wal::{Error, Log, Options, Owner, Recovered, Sequence};
 pub const DATA: u8 = 1;
 /// Records that are also set as carried state.
 pub const STATE: u8 = 2;
-
-/// SplitMix64, as in the simulated disk but with its own state.
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub fn bytes(&mut self, len_bytes: usize) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(len_bytes + 8);
-        while bytes.len() < len_bytes {
-            bytes.extend(self.next().to_le_bytes());
-        }
-        bytes.truncate(len_bytes);
-        bytes
-    }
-}
 
 /// Small segments and groups, so that short workloads cross many boundaries.
 pub fn options() -> Options {
@@ -178,7 +153,7 @@ pub fn written(seed: u64, options: &Options, records: u64) -> (MemoryDisk, Model
     let disk = MemoryDisk::new(seed);
     let mut opened = open(&disk, options).expect("a new log");
     let mut model = Model::default();
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     for number in 0..records {
         let lane = random.below(3) as u16;
         let (kind, len_bytes) = match random.below(8) {

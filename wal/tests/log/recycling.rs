@@ -1,9 +1,10 @@
 //! Recycled segments: their old content never reappears, and carried state is never lost.
 
+use cored_random::Random;
 use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Pace};
 use cored_wal::{Error, Log, Options};
 
-use crate::model::{DATA, Model, Random, STATE, open, options};
+use crate::model::{DATA, Model, STATE, open, options};
 
 /// Appends until `segments` new segments were opened.
 fn fill(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Random, segments: u64) {
@@ -29,7 +30,7 @@ fn recycled_segments_never_expose_stale_records() {
     let mut stale = 0;
     for seed in 0..20 {
         let disk = MemoryDisk::new(seed);
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let mut model = Model::default();
         let mut log = open(&disk, &options()).unwrap().log;
         for _ in 0..6 {
@@ -51,7 +52,7 @@ fn recycled_segments_never_expose_stale_records() {
 #[test]
 fn carried_state_survives_recycling() {
     let disk = MemoryDisk::new(3);
-    let mut random = Random(3);
+    let mut random = Random::new(3);
     let mut model = Model::default();
     let mut opened = open(&disk, &options()).unwrap();
     let log = &mut opened.log;
@@ -78,7 +79,7 @@ fn carried_state_survives_recycling() {
 fn a_crash_between_retirements_leaves_no_gap() {
     for failing in 0..4 {
         let disk = MemoryDisk::new(failing);
-        let mut random = Random(failing);
+        let mut random = Random::new(failing);
         let mut model = Model::default();
         let mut log = open(&disk, &options()).unwrap().log;
         fill(&mut log, &mut model, &mut random, 6);
@@ -97,7 +98,7 @@ fn a_torn_head_does_not_allow_recycling_carried_state() {
     let mut torn = 0;
     for seed in 0..300 {
         let disk = MemoryDisk::new(seed);
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let mut model = Model::default();
         let mut log = open(&disk, &options()).unwrap().log;
         for lane in 0..4 {
@@ -131,7 +132,7 @@ fn a_torn_head_does_not_allow_recycling_carried_state() {
 #[test]
 fn an_oldest_segment_with_an_incomplete_head_is_rejected() {
     let disk = MemoryDisk::new(3);
-    let mut random = Random(3);
+    let mut random = Random::new(3);
     let mut model = Model::default();
     let mut log = open(&disk, &options()).unwrap().log;
     model.append(&mut log, 0, STATE, vec![1; 600]);
@@ -152,7 +153,7 @@ fn an_oldest_segment_with_an_incomplete_head_is_rejected() {
 #[test]
 fn preallocated_segments_that_are_too_small_are_recreated() {
     let disk = MemoryDisk::new(3);
-    let mut random = Random(3);
+    let mut random = Random::new(3);
     let mut model = Model::default();
     let mut log = open(&disk, &options()).unwrap().log;
     while disk.segments().len() < 2 {
@@ -183,7 +184,7 @@ fn segments_grow_and_shrink_with_use() {
         disk.segments().into_iter().map(|it| disk.content(it).len() >> 10).collect()
     };
     let disk = MemoryDisk::new(3);
-    let (mut random, mut model) = (Random(3), Model::default());
+    let (mut random, mut model) = (Random::new(3), Model::default());
     let mut log = open(&disk, &options).unwrap().log;
     model.append(&mut log, 0, STATE, b"state".to_vec());
     log.flush().unwrap();

@@ -1,34 +1,31 @@
 //! Pseudo-random choices, driven by a seed or by fuzzer input.
 
+use cored_random::Random;
+
 pub struct Choices<'a> {
     bytes: std::slice::Iter<'a, u8>,
-    /// PRNG state, used once `bytes` is exhausted. It is 0 for fuzzer input, so the remaining
-    /// choices are all 0.
-    state: u64,
+    /// Used once `bytes` is exhausted. Fuzzer input has none, so its remaining choices are all 0.
+    random: Option<Random>,
 }
 
 impl Choices<'_> {
     /// Draws choices from fuzzer input.
     #[allow(dead_code, reason = "not every test needs it")]
     pub fn of(bytes: &[u8]) -> Choices<'_> {
-        Choices { bytes: bytes.iter(), state: 0 }
+        Choices { bytes: bytes.iter(), random: None }
     }
 
     /// Returns an owned generator derived from the same seed.
     #[allow(dead_code, reason = "not every test needs it")]
     pub fn detached(&mut self) -> Choices<'static> {
-        Choices { bytes: [].iter(), state: self.state | 1 }
+        Choices { bytes: [].iter(), random: self.random.clone() }
     }
 
     pub fn byte(&mut self) -> u8 {
         if let Some(&byte) = self.bytes.next() {
             return byte;
         }
-        // xorshift64*
-        self.state ^= self.state >> 12;
-        self.state ^= self.state << 25;
-        self.state ^= self.state >> 27;
-        (self.state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 56) as u8
+        self.random.as_mut().map_or(0, |random| random.number() as u8)
     }
 
     /// Returns a number in `0..end`.
@@ -51,8 +48,7 @@ pub fn repeat(count: u64, test: impl Fn(&mut Choices<'_>)) {
         None => 1..=count * number("CORED_TIMES").unwrap_or(1),
     };
     for seed in seeds {
-        let state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-        let run = || test(&mut Choices { bytes: [].iter(), state });
+        let run = || test(&mut Choices { bytes: [].iter(), random: Some(Random::new(seed)) });
         if let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)) {
             eprintln!("CORED_SEED={seed} reproduces this");
             std::panic::resume_unwind(panic);

@@ -1,7 +1,8 @@
-//! Fault injection for the simulated disk: fault kinds, their probabilities and the random number
-//! generator.
+//! Fault injection for the simulated disk: fault kinds and their probabilities.
 
 use std::io;
+
+use cored_random::Random;
 
 /// The ways in which an operation can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,29 +82,5 @@ impl Odds {
             }
         }
         None
-    }
-}
-
-/// SplitMix64: small, fast, and the same on every machine.
-#[derive(Clone, Debug)]
-pub(super) struct Random(pub(super) u64);
-
-impl Random {
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// A number below `bound`. `bound` is above zero, and small enough that the bias does not
-    /// matter.
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub(super) fn coin(&mut self) -> bool {
-        self.next() & (1 << 40) != 0
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::faults::Random;
+use cored_random::Random;
 
 /// The unit that a disk writes completely or not at all.
 pub(super) const SECTOR_BYTES: usize = 512;
