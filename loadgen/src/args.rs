@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
+use cored_net::client::Login;
 
-use crate::client::Login;
 use crate::endpoint::Certificates;
 use crate::keyspace::{KeyNames, KeyPicker, Shape};
 use crate::loads::Load;
@@ -335,7 +335,7 @@ impl Args {
             Some(password) => (user.as_str(), password.as_str()),
             None => user.split_once(':').ok_or("--user needs a password: name:password")?,
         };
-        Ok(Some(Login::new(name.to_owned(), password.to_owned())))
+        Ok(Some(Login { name: name.to_owned(), password: password.to_owned() }))
     }
 
     fn watch_plan(&self, plan: &Plan) -> WatchPlan {

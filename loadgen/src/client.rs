@@ -1,117 +1,68 @@
-//! gRPC calls over connections that many clients share: unary calls and streams. Reconnects when a
-//! connection breaks.
+//! gRPC calls over connections that the clients of one thread share.
 //!
-//! Everything here runs on one thread; clients share a connection through `Rc`.
+//! Sockets and TLS come from [`cored_net::client`]. Its `Client` is not used, because it retries
+//! calls and fails over to other endpoints, which would hide errors from the measurement. It also
+//! encodes the headers of every call again.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use cored_http2::client::{self, Call, Client, Error};
 use cored_http2::{Head, Reason};
-use cored_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use cored_net::client::{Call as _, Endpoint, Login, frame};
+use cored_proto::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest,
+};
 use prost::Message as _;
 
-use crate::endpoint::Endpoint;
-use crate::wire::frame;
+/// Large enough that flow control does not affect the measurement.
+const STREAM_WINDOW_BYTES: u32 = 16 << 20;
+/// The gRPC status code for an invalid or expired token.
+const UNAUTHENTICATED: u32 = 16;
+/// Delay after a failed connection attempt.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// The user name and password with which connections log in.
-#[derive(Clone)]
-pub struct Login {
-    request: Bytes,
-}
-
-impl Login {
-    /// Sends nothing yet.
-    pub fn new(name: String, password: String) -> Login {
-        Login { request: frame(&AuthenticateRequest { name, password }) }
-    }
-}
-
-impl fmt::Debug for Login {
-    /// Does not show the password.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Login")
-    }
-}
-
-/// The gRPC methods that the load uses.
+/// The gRPC methods that the loads use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rpc {
-    /// `KV.Range`
     Range,
-    /// `KV.Put`
     Put,
-    /// `KV.DeleteRange`
     DeleteRange,
-    /// `KV.Txn`
     Txn,
-    /// `Watch.Watch`
     Watch,
-    /// `Lease.LeaseGrant`
     LeaseGrant,
-    /// `Lease.LeaseKeepAlive`
     LeaseKeepAlive,
-    /// `Auth.Authenticate`
-    Authenticate,
 }
 
-impl Rpc {
-    const ALL: [Rpc; 8] = [
-        Rpc::Range,
-        Rpc::Put,
-        Rpc::DeleteRange,
-        Rpc::Txn,
-        Rpc::Watch,
-        Rpc::LeaseGrant,
-        Rpc::LeaseKeepAlive,
-        Rpc::Authenticate,
-    ];
-
-    /// The HTTP/2 path of the method.
-    pub fn path(self) -> &'static str {
-        match self {
-            Rpc::Range => "/etcdserverpb.KV/Range",
-            Rpc::Put => "/etcdserverpb.KV/Put",
-            Rpc::DeleteRange => "/etcdserverpb.KV/DeleteRange",
-            Rpc::Txn => "/etcdserverpb.KV/Txn",
-            Rpc::Watch => "/etcdserverpb.Watch/Watch",
-            Rpc::LeaseGrant => "/etcdserverpb.Lease/LeaseGrant",
-            Rpc::LeaseKeepAlive => "/etcdserverpb.Lease/LeaseKeepAlive",
-            Rpc::Authenticate => "/etcdserverpb.Auth/Authenticate",
-        }
-    }
-}
+/// The path of each [`Rpc`], in the order of the variants.
+const PATHS: [&str; 7] = [
+    RangeRequest::PATH,
+    PutRequest::PATH,
+    DeleteRangeRequest::PATH,
+    TxnRequest::PATH,
+    WatchRequest::PATH,
+    LeaseGrantRequest::PATH,
+    LeaseKeepAliveRequest::PATH,
+];
 
 /// Why a call failed. After any error except [`CallError::Status`], a write may or may not have
-/// happened.
+/// been applied.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The server answered with an error.
+    /// The server returned an error status.
     #[error("{message} (code {code})")]
-    Status {
-        /// The gRPC status code.
-        code: u32,
-        /// The server's message.
-        message: String,
-    },
-    /// No connection.
+    Status { code: u32, message: String },
     #[error("connect to {address}: {source}")]
-    Connect {
-        /// The address.
-        address: String,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The connection or the stream broke.
+    Connect { address: String, source: io::Error },
+    /// The connection was lost or the stream was reset.
     #[error("http/2: {0}")]
     Http2(Error),
-    /// The answer is not valid gRPC.
-    #[error("not a gRPC answer: {0}")]
+    #[error("not a gRPC response: {0}")]
     NotGrpc(String),
-    /// The message has the wrong type.
     #[error("reply: {0}")]
     Decode(#[from] prost::DecodeError),
 }
@@ -126,162 +77,137 @@ impl From<Error> for CallError {
     }
 }
 
-/// The flow-control window of a stream. Large, so that flow control does not affect the measurement.
-const STREAM_WINDOW_BYTES: u32 = 16 << 20;
-/// gRPC's code for an invalid or expired token.
-const UNAUTHENTICATED: u32 = 16;
-/// Pause after a failed attempt to connect.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
+/// An established HTTP/2 connection.
+#[derive(Debug)]
+struct Session {
+    client: Client,
+    /// The request headers for each [`Rpc`], including the auth token. They are reused, so that
+    /// their encoding is cached.
+    heads: [Rc<Head>; PATHS.len()],
+}
 
-/// One HTTP/2 connection to one endpoint. Connects at the first call, and again after the
-/// connection broke.
+impl Session {
+    async fn open(endpoint: &Endpoint, login: Option<Login>) -> Result<Session, CallError> {
+        let socket = endpoint.dial().await.map_err(|error| {
+            let source = match error {
+                cored_net::client::Error::Connect(source) => source,
+                other => io::Error::other(other),
+            };
+            CallError::Connect { address: endpoint.address.clone(), source }
+        })?;
+        let (client, driver) = Client::new(socket, STREAM_WINDOW_BYTES, usize::MAX);
+        tokio::task::spawn_local(driver);
+        let head = |path| client::head(&endpoint.address, path, "cored-loadgen");
+        let mut heads = PATHS.map(head);
+        if let Some(Login { name, password }) = login {
+            let request = frame(&AuthenticateRequest { name, password });
+            let head = Rc::new(head(AuthenticateRequest::PATH));
+            let mut call = client.start(&head, request, true).await?;
+            let token = AuthenticateResponse::decode(call.only().await?)?.token;
+            heads = heads.map(|head| head.with("token", &token));
+        }
+        Ok(Session { client, heads: heads.map(Rc::new) })
+    }
+}
+
+/// A connection to one endpoint. It connects on the first call, and reconnects after a failure.
 #[derive(Debug)]
 pub struct Connection {
     endpoint: Endpoint,
-    /// What is sent with each call, by its [`Rpc`]. Contains the token after the connection has logged in.
-    heads: RefCell<Vec<Rc<Head>>>,
     login: Option<Login>,
-    client: RefCell<Option<Client>>,
-    /// Incremented with every connection, so that an error on an old connection does not close the
-    /// new one.
-    generation: Cell<u64>,
+    session: RefCell<Option<Rc<Session>>>,
+    /// Held while connecting, so that concurrent calls share one attempt.
     connecting: tokio::sync::Mutex<()>,
 }
 
 impl Connection {
-    /// A connection to `endpoint`. With a `login`, it logs in each time it connects. Sends nothing yet.
+    /// With a `login`, the connection authenticates each time it connects.
     pub fn new(endpoint: &Endpoint, login: Option<Login>) -> Rc<Connection> {
-        Rc::new(Connection {
-            endpoint: endpoint.clone(),
-            heads: RefCell::new(heads(endpoint, None)),
-            login,
-            client: RefCell::new(None),
-            generation: Cell::new(0),
-            connecting: tokio::sync::Mutex::new(()),
-        })
+        let (session, connecting) = Default::default();
+        Rc::new(Connection { endpoint: endpoint.clone(), login, session, connecting })
     }
 
-    /// Connects now, not at the first call.
-    ///
-    /// # Errors
-    /// If the server cannot be reached.
-    pub async fn establish(&self) -> Result<(), CallError> {
-        self.client().await.map(drop)
-    }
-
-    fn head(&self, rpc: Rpc) -> Rc<Head> {
-        Rc::clone(&self.heads.borrow()[rpc as usize])
-    }
-
-    async fn client(&self) -> Result<(Client, u64), CallError> {
-        if let Some(client) = self.client.borrow().clone() {
-            return Ok((client, self.generation.get()));
+    /// Establishes the connections with the given indexes, which map to `endpoints` round-robin.
+    pub async fn establish(
+        indexes: impl Iterator<Item = u32>,
+        endpoints: &[Endpoint],
+        login: Option<&Login>,
+    ) -> Result<Vec<Rc<Connection>>, CallError> {
+        let mut connections = Vec::new();
+        for index in indexes {
+            let endpoint = &endpoints[index as usize % endpoints.len()];
+            let connection = Connection::new(endpoint, login.cloned());
+            connection.session().await?;
+            connections.push(connection);
         }
-        let _only_one = self.connecting.lock().await;
-        if let Some(client) = self.client.borrow().clone() {
-            return Ok((client, self.generation.get()));
+        Ok(connections)
+    }
+
+    async fn session(&self) -> Result<Rc<Session>, CallError> {
+        let _connecting = self.connecting.lock().await;
+        if let Some(session) = self.session.borrow().clone() {
+            return Ok(session);
         }
-        match self.connect().await {
-            Ok(client) => {
-                self.generation.set(self.generation.get() + 1);
-                *self.client.borrow_mut() = Some(client.clone());
-                Ok((client, self.generation.get()))
-            }
+        match Session::open(&self.endpoint, self.login.clone()).await {
+            Ok(session) => Ok(Rc::clone(self.session.borrow_mut().insert(Rc::new(session)))),
             Err(error) => {
-                // Wait while holding the lock: so all clients together make one attempt per pause.
-                tokio::time::sleep(RECONNECT_PAUSE).await;
+                // Keep the lock, so that all clients together make one attempt per delay.
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 Err(error)
             }
         }
     }
 
-    async fn connect(&self) -> Result<Client, CallError> {
-        let socket = self.endpoint.connect().await.map_err(|source| {
-            let address = self.endpoint.address.clone();
-            CallError::Connect { address, source }
-        })?;
-        let (client, connection) = Client::new(socket, STREAM_WINDOW_BYTES, usize::MAX);
-        tokio::task::spawn_local(connection);
-        if let Some(login) = &self.login {
-            *self.heads.borrow_mut() = heads(&self.endpoint, None);
-            let request = login.request.clone();
-            let mut call = client.start(&self.head(Rpc::Authenticate), request, true).await?;
-            let AuthenticateResponse { token, .. } =
-                AuthenticateResponse::decode(call.only().await?)?;
-            *self.heads.borrow_mut() = heads(&self.endpoint, Some(&token));
-        }
-        Ok(client)
-    }
-
-    fn disconnect(&self, generation: u64) {
-        if self.generation.get() == generation
-            && let Some(client) = self.client.take()
-        {
-            client.close("it is replaced");
+    /// Closes `failed`, unless it has already been replaced.
+    fn disconnect(&self, failed: &Rc<Session>) {
+        if self.session.borrow_mut().take_if(|current| Rc::ptr_eq(current, failed)).is_some() {
+            failed.client.close("it is replaced");
         }
     }
 }
 
-fn heads(endpoint: &Endpoint, token: Option<&str>) -> Vec<Rc<Head>> {
-    let head = |rpc: &Rpc| {
-        let head = client::head(&endpoint.address, rpc.path(), "cored-loadgen");
-        Rc::new(match token {
-            Some(token) => head.with("token", token),
-            None => head,
-        })
-    };
-    Rpc::ALL.iter().map(head).collect()
-}
-
-/// The calls of one client on a shared connection.
+/// Makes one client's calls on a shared connection.
 #[derive(Debug)]
 pub struct Caller {
     connection: Rc<Connection>,
-    client: Option<(Client, u64)>,
+    session: Option<Rc<Session>>,
 }
 
 impl Caller {
-    /// A caller on `connection`.
     pub fn new(connection: Rc<Connection>) -> Caller {
-        Caller { connection, client: None }
+        Caller { connection, session: None }
     }
 
-    /// Sends one framed message and waits for the reply message, without its frame.
-    ///
-    /// # Errors
-    /// See [`CallError`].
+    /// Sends a message with its length prefix, and returns the response without one.
     pub async fn unary(&mut self, rpc: Rpc, framed: Bytes) -> Result<Bytes, CallError> {
         let mut call = self.start(rpc, framed, true).await?;
         let outcome = call.only().await;
         self.check_connection(outcome)
     }
 
-    /// Opens a stream in both directions.
-    ///
-    /// # Errors
-    /// See [`CallError`].
+    /// Opens a bidirectional stream.
     pub async fn open(&mut self, rpc: Rpc) -> Result<Call, CallError> {
         self.start(rpc, Bytes::new(), false).await
     }
 
     async fn start(&mut self, rpc: Rpc, first: Bytes, is_last: bool) -> Result<Call, CallError> {
-        if self.client.is_none() {
-            self.client = Some(self.connection.client().await?);
-        }
-        let (client, _) = self.client.as_ref().expect("it was just put there");
-        let started = client.start(&self.connection.head(rpc), first, is_last).await;
+        let session = match &self.session {
+            Some(session) => session,
+            None => self.session.insert(self.connection.session().await?),
+        };
+        let started = session.client.start(&session.heads[rpc as usize], first, is_last).await;
         self.check_connection(started)
     }
 
-    /// Drops the connection if the error shows that it is broken or that its token has expired.
+    /// Disconnects if the error shows that the connection is broken or its token has expired.
     fn check_connection<T>(&mut self, outcome: Result<T, Error>) -> Result<T, CallError> {
-        let is_over = match &outcome {
+        let must_reconnect = match &outcome {
             Err(Error::Lost(_) | Error::Reset(Reason::REFUSED_STREAM)) => true,
             Err(Error::Status { code, .. }) => *code == UNAUTHENTICATED,
             _ => false,
         };
-        if is_over && let Some((_, generation)) = self.client.take() {
-            self.connection.disconnect(generation);
+        if must_reconnect && let Some(session) = self.session.take() {
+            self.connection.disconnect(&session);
         }
         Ok(outcome?)
     }

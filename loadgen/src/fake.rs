@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cored_http2::client::Messages;
+use cored_net::client::frame;
 use cored_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
     PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
@@ -26,8 +27,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc as queue, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::Instant;
-
-use crate::wire::frame;
 
 /// Faults to inject. All fields but the last are periods: 3 means every third put, 0 never.
 #[derive(Clone, Copy, Debug, Default)]

@@ -4,14 +4,13 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cored_net::client::{Endpoint, Login, frame};
 use cored_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use prost::Message;
 
-use crate::client::{CallError, Caller, Connection, Login, Rpc};
-use crate::endpoint::Endpoint;
+use crate::client::{CallError, Caller, Connection, Rpc};
 use crate::keyspace::KeyNames;
 use crate::verify::{Acknowledged, Verdict, read_tag};
-use crate::wire::frame;
 
 /// Maximum total value size per response.
 const PIECE_BYTES_MAX: usize = 1 << 20;

@@ -7,22 +7,19 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_http2::client::Call;
+use cored_net::client::{Endpoint, Login, frame};
 use cored_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use prost::Message;
 use tokio::sync::watch::Receiver;
 
-use crate::client::{CallError, Caller, Connection, Login, Rpc};
-use crate::endpoint::Endpoint;
+use crate::client::{CallError, Caller, Connection, Rpc};
 use crate::pace::Timeline;
 use crate::verify::read_tag;
-use crate::wire::frame;
 use crate::worker::ThreadStats;
 
-/// Index of puts in the record.
-pub const PUTS: usize = 0;
-/// Index of events in the record.
+/// Index of events in the record. Puts are at index 0.
 pub const EVENTS: usize = 1;
 
 /// The watcher configuration, shared by all threads.
@@ -93,13 +90,9 @@ impl WatcherThread {
         index: u32,
         stats: Arc<ThreadStats>,
     ) -> Result<WatcherThread, CallError> {
-        let mut connections = Vec::new();
-        for conn in (index..plan.conns).step_by(plan.threads as usize) {
-            let endpoint = &plan.endpoints[conn as usize % plan.endpoints.len()];
-            let connection = Connection::new(endpoint, plan.login.clone());
-            connection.establish().await?;
-            connections.push(connection);
-        }
+        let share = (index..plan.conns).step_by(plan.threads as usize);
+        let connections =
+            Connection::establish(share, &plan.endpoints, plan.login.as_ref()).await?;
         let mut streams = Vec::new();
         for id in (index..plan.streams).step_by(plan.threads as usize) {
             let connection = connections[streams.len() % connections.len()].clone();

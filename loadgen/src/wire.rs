@@ -1,25 +1,14 @@
-//! Encodes requests, and counts the keys in a response without fully decoding it, to keep the load
-//! generator's CPU usage low.
+//! Counts the keys in a response without fully decoding it, to keep the load generator's CPU usage
+//! low.
 
-use bytes::{Buf, Bytes, BytesMut};
-use cored_http2::client::{PREFIX_BYTES, put_prefix};
+use bytes::{Buf, Bytes};
 use prost::DecodeError;
-use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 /// `RangeResponse.kvs`
 const RANGE_KVS: u32 = 2;
 /// `RangeResponse.count`
 const RANGE_COUNT: u32 = 4;
-
-/// Encodes a message with its gRPC length prefix, in one allocation.
-pub fn frame(message: &impl Message) -> Bytes {
-    let len_bytes = message.encoded_len();
-    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + len_bytes);
-    put_prefix(&mut framed, len_bytes);
-    message.encode(&mut framed).expect("the buffer grows as needed");
-    framed.freeze()
-}
 
 /// The number of keys in an encoded `RangeResponse`, or its `count` if it has none.
 pub fn range_response_keys(reply: &Bytes) -> Result<u64, DecodeError> {
@@ -42,6 +31,7 @@ mod tests {
     use super::*;
     use cored_proto::etcdserverpb::RangeResponse;
     use cored_proto::mvccpb::KeyValue;
+    use prost::Message as _;
 
     #[test]
     fn keys_are_counted_as_the_decoder_sees_them() {

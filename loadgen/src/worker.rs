@@ -8,18 +8,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_http2::client::Call;
+use cored_net::client::{Endpoint, Login, frame};
 use cored_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use cored_random::Random;
 use prost::Message;
 use tokio::task::JoinHandle;
 
-use crate::client::{CallError, Caller, Connection, Login, Rpc};
-use crate::endpoint::Endpoint;
+use crate::client::{CallError, Caller, Connection, Rpc};
 use crate::pace::{Pace, Pacer, Timeline};
 use crate::record::Record;
 use crate::schedule::{Arrivals, Schedule};
 use crate::verify::Acknowledged;
-use crate::wire::frame;
 use crate::workload::{Kind, Operation, Settings, Workload, Write};
 
 /// How the requests of a run are timed.
@@ -127,13 +126,9 @@ impl ClientThread {
         index: u32,
         stats: Arc<ThreadStats>,
     ) -> Result<ClientThread, CallError> {
-        let mut connections = Vec::new();
-        for conn in (index..plan.conns).step_by(plan.threads as usize) {
-            let endpoint = &plan.endpoints[conn as usize % plan.endpoints.len()];
-            let connection = Connection::new(endpoint, plan.login.clone());
-            connection.establish().await?;
-            connections.push(connection);
-        }
+        let share = (index..plan.conns).step_by(plan.threads as usize);
+        let connections =
+            Connection::establish(share, &plan.endpoints, plan.login.as_ref()).await?;
         let needs_lease = plan.settings.mix.kinds().any(|kind| kind == Kind::LeaseKeepalive);
         let mut clients = Vec::new();
         for id in (index..plan.clients).step_by(plan.threads as usize) {

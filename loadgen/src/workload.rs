@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cored_net::client::frame;
 use cored_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest,
     LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,
@@ -17,7 +18,6 @@ use crate::client::Rpc;
 use crate::keyspace::{KeyNames, KeyPicker};
 use crate::verify::{TAG_BYTES, write_tag};
 use crate::wire;
-use crate::wire::frame;
 
 /// The kinds of operations that can be mixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -316,7 +316,7 @@ impl Workload {
                 let renewed = LeaseKeepAliveResponse::decode(reply)?.ttl > 0;
                 answer.compare_failed = !renewed;
             }
-            Rpc::Watch | Rpc::LeaseGrant | Rpc::Authenticate => {}
+            Rpc::Watch | Rpc::LeaseGrant => {}
         }
         Ok(answer)
     }

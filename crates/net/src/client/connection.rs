@@ -2,7 +2,6 @@
 
 use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -10,11 +9,9 @@ use cored_http2::client::{self, Call, PREFIX_BYTES, WeakClient, put_prefix};
 use cored_proto::CODE_NAMES;
 use futures_lite::future::or;
 use prost::Message;
-use rustls::ClientConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
+
+use super::{Endpoint, Settings};
 
 /// The HTTP/2 flow-control window, sized for high-latency links.
 const WINDOW_BYTES: u32 = 4 << 20;
@@ -22,21 +19,6 @@ const WINDOW_BYTES: u32 = 4 << 20;
 /// Members disconnect clients that ping more often, or with no call open. etcd's clients use the
 /// same minimum.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
-
-/// Where and how to connect.
-#[derive(Clone, Debug)]
-pub struct Target {
-    /// `host:port`, with or without `http://` or `https://`.
-    pub endpoint: String,
-    pub tls: Option<ClientConfig>,
-    /// Overrides the host name that the server certificate is verified against.
-    pub server_name: Option<String>,
-    pub dial_timeout: Duration,
-    pub ping_every: Duration,
-    /// A server that takes longer to respond to a ping is considered dead.
-    pub ping_patience: Duration,
-    pub receive_bytes_max: usize,
-}
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -133,14 +115,15 @@ pub struct Connection {
 
 impl Connection {
     /// Connects, waiting at most `dial_timeout`.
-    pub async fn open(target: &Target) -> Result<Connection, Error> {
-        let address = address(&target.endpoint)?.to_owned();
-        let socket = timeout(target.dial_timeout, dial(target)).await.map_err(late)??;
-        let (client, served) = client::Client::new(socket, WINDOW_BYTES, target.receive_bytes_max);
-        let silence = silence(client.downgrade(), target.ping_every, target.ping_patience);
+    pub async fn open(endpoint: Endpoint, settings: &Settings) -> Result<Connection, Error> {
+        let socket = timeout(settings.dial_timeout, endpoint.dial()).await.map_err(late)??;
+        let (client, served) =
+            client::Client::new(socket, WINDOW_BYTES, settings.receive_bytes_max);
+        let (ping_interval, ping_timeout) = settings.keepalive;
+        let silence = silence(client.downgrade(), ping_interval, ping_timeout);
         // Drives the connection until it breaks or a ping times out.
         tokio::task::spawn_local(or(served, silence));
-        Ok(Connection { client, address })
+        Ok(Connection { client, address: endpoint.address })
     }
 
     /// Whether `stream` runs on this connection.
@@ -221,26 +204,6 @@ impl Stream {
     }
 }
 
-/// A socket, with or without TLS.
-pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
-
-/// Opens a socket, without a timeout.
-pub async fn dial(target: &Target) -> Result<Box<dyn Socket>, Error> {
-    let address = address(&target.endpoint)?;
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    // Names from DNS records end with a dot.
-    let host = host.trim_end_matches('.');
-    let socket = TcpStream::connect(format!("{host}:{port}")).await?;
-    socket.set_nodelay(true)?;
-    let Some(config) = &target.tls else { return Ok(Box::new(socket)) };
-    let host = host.trim_matches(['[', ']']);
-    let host = target.server_name.as_deref().unwrap_or(host).to_owned().try_into();
-    let host = host.map_err(|_| Error::Endpoint(address.to_owned()))?;
-    Ok(Box::new(TlsConnector::from(Arc::new(config.clone())).connect(host, socket).await?))
-}
-
 /// Converts a timeout into a connection error.
 pub fn late<E>(_: E) -> Error {
     Error::Connect(io::ErrorKind::TimedOut.into())
@@ -264,20 +227,8 @@ async fn silence(client: WeakClient, every: Duration, patience: Duration) {
     }
 }
 
-fn address(endpoint: &str) -> Result<&str, Error> {
-    let no = |why: &str| Err(Error::Endpoint(format!("{endpoint:?}: {why}")));
-    if endpoint.starts_with("unix") {
-        return no("only TCP is supported");
-    }
-    let address = endpoint.trim_start_matches("http://").trim_start_matches("https://");
-    let address = address.trim_end_matches('/');
-    if address.is_empty() || !address.contains(':') {
-        return no("expected host:port");
-    }
-    Ok(address)
-}
-
-fn frame(message: &impl Message) -> Bytes {
+/// Encodes a message with its gRPC length prefix, in one allocation.
+pub fn frame(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + len);
     put_prefix(&mut framed, len);

@@ -4,6 +4,7 @@
 //!
 //! - `calls`: the API's methods
 //! - `connection`: gRPC over a single connection
+//! - `endpoint`: addresses and sockets
 //! - `revisions`: streams a cluster's changes, one revision at a time
 //! - `snapshot`: downloads a backup
 //! - `discovery`: bootstraps a new cluster through a discovery service
@@ -11,12 +12,13 @@
 mod calls;
 mod connection;
 pub mod discovery;
+mod endpoint;
 pub mod revisions;
 pub mod snapshot;
 
 use std::cell::RefCell;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use cored_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -24,19 +26,27 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use calls::{Answer, Call, RANGE_STREAM};
-use connection::{Connection, Target};
-pub use connection::{Error, Stream, UNAVAILABLE};
+use connection::Connection;
+pub use connection::{Error, Stream, UNAVAILABLE, frame};
+pub use endpoint::{Endpoint, Socket};
 
 use crate::tls;
 
 /// Delay before retrying a call, or after every endpoint has failed.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// User credentials. Deliberately not `Debug`, so the password is never printed.
+/// User credentials.
 #[derive(Clone)]
 pub struct Login {
     pub name: String,
     pub password: String,
+}
+
+impl fmt::Debug for Login {
+    /// Omits the password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 /// Connection settings.
@@ -213,7 +223,7 @@ impl Client {
         }
     }
 
-    fn target(&self, endpoint: &str) -> Result<Target, Error> {
+    fn endpoint(&self, endpoint: &str) -> Result<Endpoint, Error> {
         let settings = &self.settings;
         let is_secure = match endpoint.split_once("://") {
             Some((scheme, _)) => scheme == "https",
@@ -228,15 +238,9 @@ impl Client {
             Some(files) if is_secure => Some(files.read().map_err(io::Error::other)?),
             _ => None,
         };
-        Ok(Target {
-            endpoint: endpoint.to_owned(),
-            tls,
-            server_name: settings.server_name.clone(),
-            dial_timeout: settings.dial_timeout,
-            ping_every: settings.keepalive.0,
-            ping_patience: settings.keepalive.1,
-            receive_bytes_max: settings.receive_bytes_max,
-        })
+        let mut endpoint = Endpoint::new(endpoint, tls)?;
+        endpoint.server_name.clone_from(&settings.server_name);
+        Ok(endpoint)
     }
 
     /// Fetches `path` from the first endpoint over HTTP/1. Returns the headers and body.
@@ -250,13 +254,13 @@ impl Client {
         path: &str,
         token: Option<String>,
     ) -> Result<String, Error> {
-        let mut target = self.target(&self.settings.endpoints[0])?;
-        if let Some(config) = &mut target.tls {
+        let mut endpoint = self.endpoint(&self.settings.endpoints[0])?;
+        if let Some(config) = &mut endpoint.tls {
             config.alpn_protocols.clear();
         }
         let token = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
         let get = async {
-            let mut socket = connection::dial(&target).await?;
+            let mut socket = endpoint.dial().await?;
             let head = format!("{verb} {path} HTTP/1.0\r\n{token}Content-Length: 0\r\n\r\n");
             socket.write_all(head.as_bytes()).await?;
             let mut page = Vec::new();
@@ -295,8 +299,8 @@ impl Client {
     }
 
     async fn connect(&self, endpoint: &str) -> Result<(Connection, Option<String>), Error> {
-        let (settings, target) = (&self.settings, self.target(endpoint)?);
-        let connection = Connection::open(&target).await?;
+        let settings = &self.settings;
+        let connection = Connection::open(self.endpoint(endpoint)?, settings).await?;
         let Some(Login { name, password }) = settings.login.clone() else {
             return Ok((connection, settings.token.clone()));
         };
