@@ -64,10 +64,7 @@ fn check_stalled_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
     assert!(longest < PAUSE_MAX, "{longest:?}");
     // The member is alive and reports the problem.
     let (status, text) = page(cluster, 0, "/readyz");
-    assert!(
-        status == 503 && text.starts_with("[-]disk_write failed: a disk write"),
-        "{text}"
-    );
+    assert!(status == 503 && text.starts_with("[-]disk_write failed: a disk write"), "{text}");
     assert_eq!(page(cluster, 0, "/health").0, 503);
     assert_eq!(page(cluster, 0, "/livez").0, 200);
     let (_, metrics) = page(cluster, 0, "/metrics");

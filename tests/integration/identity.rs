@@ -190,19 +190,29 @@ fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
     cluster.wait_equal_among(&[away, 3]);
 }
 
-/// The first member starts with another cluster's data, and the other two without `--follow`.
-#[test]
-fn members_that_began_with_different_data_do_not_form_one_cluster() {
+/// A server with one key, and a stopped cluster whose members have no data.
+fn source_and_empty_cluster() -> (common::Server, Cluster) {
     let source = common::Server::start();
     source.put("copied", "x");
     let mut cluster = Cluster::start();
     cluster.members.iter_mut().for_each(|member| member.process.kill());
     (0..3).for_each(|at| remove_data(&cluster, at));
-    (1..3).for_each(|at| cluster.start_again(at));
-    (1..3).for_each(|at| cluster.wait_ready(at));
-    cluster.start_again_with(0, |command| {
+    (source, cluster)
+}
+
+fn start_following(cluster: &mut Cluster, at: usize, source: &common::Server) {
+    cluster.start_again_with(at, |command| {
         command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
     });
+}
+
+/// The first member starts with another cluster's data, and the other two without `--follow`.
+#[test]
+fn members_that_began_with_different_data_do_not_form_one_cluster() {
+    let (source, mut cluster) = source_and_empty_cluster();
+    (1..3).for_each(|at| cluster.start_again(at));
+    (1..3).for_each(|at| cluster.wait_ready(at));
+    start_following(&mut cluster, 0, &source);
     let (status, log) = cluster.members[0].process.end();
     assert_eq!(status.code(), LOST, "{log}");
     put(&cluster, 1, "the others go on");
@@ -212,15 +222,9 @@ fn members_that_began_with_different_data_do_not_form_one_cluster() {
 /// leader's to an empty store.
 #[test]
 fn an_empty_member_receives_the_initial_data_of_its_cluster() {
-    let source = common::Server::start();
-    source.put("copied", "x");
-    let mut cluster = Cluster::start();
-    cluster.members.iter_mut().for_each(|member| member.process.kill());
-    (0..3).for_each(|at| remove_data(&cluster, at));
+    let (source, mut cluster) = source_and_empty_cluster();
     for at in 0..2 {
-        cluster.start_again_with(at, |command| {
-            command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
-        });
+        start_following(&mut cluster, at, &source);
     }
     (0..2).for_each(|at| cluster.wait_ready(at));
     cluster.start_again(2);

@@ -138,13 +138,7 @@ fn the_log_shows_who_leads_and_why() {
     assert_eq!(status, 200, "{answer}");
     let lost = "a member no longer leads";
     says(&cluster, leader, from[leader], lost, &[&names[leader], "asked to transfer leadership"]);
-    says(
-        &cluster,
-        next,
-        from[next],
-        "starting an election",
-        &["term", "no longer leads: "],
-    );
+    says(&cluster, next, from[next], "starting an election", &["term", "no longer leads: "]);
     for at in [0, 1, 2] {
         says(&cluster, at, from[at], "a member leads the cluster", &[&names[next]]);
     }

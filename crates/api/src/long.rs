@@ -6,7 +6,6 @@
 use std::fmt;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -15,7 +14,7 @@ use cored_engine::request::{
 };
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
-use cored_store::sizes;
+use cored_store::sizes::MESSAGE_BYTES_MAX;
 use cored_store::txn;
 use cored_store::types::KeyRange;
 use futures_lite::stream::{self, Stream, StreamExt};
@@ -25,9 +24,6 @@ use super::memory::{Account, Held};
 use super::request_queue::RequestQueue;
 use super::sorted::{Sorter, WINDOW_BYTES_MIN};
 use super::status::Status;
-
-/// The largest message that clients accept.
-pub(super) const MESSAGE_BYTES_MAX: u64 = sizes::MESSAGE_BYTES_MAX as u64;
 
 /// Reservation for a range with a large row, sized so that a core sends at most five at a time.
 const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
@@ -161,7 +157,7 @@ impl Rows {
             rows += sliced.rows;
             rows_bytes += sliced.bytes;
             rest.rows = rest.rows.saturating_sub(sliced.rows);
-            if lengths && rows_bytes > MESSAGE_BYTES_MAX {
+            if lengths && rows_bytes > MESSAGE_BYTES_MAX as u64 {
                 return Err(Status::RESPONSE_TOO_LARGE);
             }
         }
@@ -177,14 +173,14 @@ impl Rows {
             // We have to sort to know which rows fall within the limit.
             let mut trial = sorter.clone();
             measured.rows_bytes = 0;
-            while measured.rows_bytes <= MESSAGE_BYTES_MAX
+            while measured.rows_bytes <= MESSAGE_BYTES_MAX as u64
                 && let Some(kvs) = trial.next(&mut self.reader).await?
             {
                 measured.rows_bytes += kvs.len() as u64;
             }
         }
         self.sorter = Some(sorter);
-        if lengths && measured.rows_bytes > MESSAGE_BYTES_MAX {
+        if lengths && measured.rows_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
         Ok(measured)
@@ -217,7 +213,7 @@ impl Rows {
         let Measured { count, more, rows_bytes } = self.measure(true).await?;
         let head = head(RangeReply { kvs: BytesMut::new(), more, count });
         let len_bytes = head.len() as u64 + rows_bytes;
-        if len_bytes > MESSAGE_BYTES_MAX {
+        if len_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
         let rows = stream::try_unfold(self, |mut rows| async move {
@@ -247,10 +243,8 @@ impl Reader {
             return Err(Status::TIMEOUT);
         }
         self.held.taken();
-        let LongRange { request, pin, .. } = &self.range;
-        let (request, end) = (Arc::clone(request), keys.end.clone());
-        let allows_large_rows = self.allows_large_rows;
-        let slice = Slice { request, at: **pin, keys, rows_max, output, allows_large_rows };
+        let (end, allows_large_rows) = (keys.end.clone(), self.allows_large_rows);
+        let slice = Slice { rows_max, output, allows_large_rows, ..self.range.slice(keys) };
         // The revision was confirmed when it was pinned, so it can be read under any leader.
         let slice = Request::Slice(Box::new(slice));
         let answer = self.queue.ask_any_leader(Permit::MEMBER, slice).await?;

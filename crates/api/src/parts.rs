@@ -7,11 +7,12 @@ use std::rc::Rc;
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_engine::request::{LongRange, RangeReply};
 use cored_proto::etcdserverpb as pb;
+use cored_store::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::stream;
 use prost::encoding::{WireType, decode_varint, encode_varint};
 
 use super::kv::range_response;
-use super::long::{LongResponse, MESSAGE_BYTES_MAX, Measured, Response, Rows};
+use super::long::{LongResponse, Measured, Response, Rows};
 use super::memory::Held;
 use super::request_queue::RequestQueue;
 use super::status::Status;
@@ -125,7 +126,7 @@ impl Parts {
         held: Held,
     ) -> Result<Response, Status> {
         let Parts { parts, len_bytes, .. } = self;
-        if len_bytes > MESSAGE_BYTES_MAX {
+        if len_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
         let mut reader = Sending { queue: Rc::clone(queue), parts, rows: None, held };

@@ -38,6 +38,20 @@ pub struct LongRange {
     pub count: Option<i64>,
 }
 
+impl LongRange {
+    /// A slice for the encoded rows of `keys`, with no limit on their number or size.
+    pub fn slice(&self, keys: KeyRange) -> Slice {
+        Slice {
+            request: Arc::clone(&self.request),
+            at: *self.pin,
+            keys,
+            rows_max: usize::MAX,
+            output: SliceOutput::Encoded,
+            allows_large_rows: true,
+        }
+    }
+}
+
 /// A request for the next part of a [`LongRange`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Slice {

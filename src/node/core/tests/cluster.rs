@@ -3,7 +3,6 @@
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
 
-use cored_engine::request::{Slice, SliceOutput};
 use cored_store::auth::{Command, Hash, Refusal};
 use cored_store::cluster::Members;
 use cored_store::types::KeyRange;
@@ -84,15 +83,7 @@ fn each_member_reads_large_ranges_locally() {
         let Reply::LongRange(long) = reply else { panic!("more than 1 MiB") };
         let (mut keys, mut rows) = (KeyRange::all(), 0);
         loop {
-            let (request, at) = (Arc::clone(&long.request), *long.pin);
-            let slice = Slice {
-                request,
-                at,
-                keys,
-                rows_max: usize::MAX,
-                output: SliceOutput::Encoded,
-                allows_large_rows: true,
-            };
+            let slice = long.slice(keys);
             let reply = answered(&queue, Request::Slice(Box::new(slice))).await.reply;
             let Reply::Slice(slice) = reply else { panic!("a slice") };
             rows += slice.rows as i64;

@@ -177,15 +177,7 @@ impl RunningJob {
     ) -> RunningJob {
         RunningJob {
             kind: Kind::Remove,
-            segment,
-            step: Step::Rename,
-            bytes,
-            from: text(from),
-            to: text(to),
-            file: Some(file),
-            header: Buffer::zeroed(0),
-            zeros: Buffer::zeroed(0),
-            disk_full: None,
+            ..RunningJob::keep_as_spare(segment, bytes, file, from, to)
         }
     }
 

@@ -1,22 +1,14 @@
 //! Ranges that are too large for one turn.
 
 use super::*;
-use crate::request::{LongRange, Slice, SliceOutput};
+use crate::request::LongRange;
 
 /// Reads a whole range, slice by slice.
 fn read(node: &mut Node, long: &LongRange) -> Vec<(Bytes, Bytes)> {
     let mut rows = Vec::new();
     let mut keys = KeyRange::all();
     loop {
-        let (request, at) = (Arc::clone(&long.request), *long.pin);
-        let slice = Slice {
-            request,
-            at,
-            keys,
-            rows_max: usize::MAX,
-            output: SliceOutput::Encoded,
-            allows_large_rows: true,
-        };
+        let slice = long.slice(keys);
         let answer = node.ask(rows.len() % 2, Request::Slice(Box::new(slice)));
         let Reply::Slice(sliced) = answer.expect("a slice").reply else { panic!("a slice") };
         let kvs = pb::RangeResponse::decode(sliced.kvs.freeze()).expect("well encoded").kvs;
