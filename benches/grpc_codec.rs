@@ -2,8 +2,6 @@
 //! framing the response. The key is 8 bytes and the value 256. The request arrives in one chunk, as
 //! clients send it, or in three.
 
-#![allow(missing_docs, reason = "criterion's macros create functions without documentation")]
-
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::hint::black_box;

@@ -63,7 +63,6 @@ fn wait(wake: RawFd) {
 }
 
 // The macro creates a public function, which only the next line uses.
-#[allow(missing_docs)]
 mod group {
     criterion::criterion_group!(benches, super::commit);
 }

@@ -29,7 +29,6 @@ pub struct Field {
 
 /// The protobuf field types that the API uses.
 #[derive(Clone, Copy, Debug)]
-#[allow(missing_docs, reason = "these are the names of protobuf")]
 pub enum Kind {
     Bool,
     Int64,

@@ -10,7 +10,6 @@ use cored_store::txn::Refusal;
 /// A gRPC status code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-#[allow(missing_docs, reason = "these are gRPC's names")]
 pub enum Code {
     Ok = 0,
     Canceled = 1,

@@ -11,7 +11,6 @@ use super::{bbolt, etcd, own};
 
 /// etcdctl's exit codes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "these are the names of etcd")]
 pub enum Code {
     Error = 1,
     BadConnection = 2,

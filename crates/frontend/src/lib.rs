@@ -138,7 +138,6 @@ impl Default for Limits {
 
 /// A metrics event. `method` is an index into [`cored_proto::METHODS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the variants say it")]
 pub enum FrontEvent {
     Started {
         method: usize,

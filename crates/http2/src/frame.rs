@@ -29,7 +29,6 @@ pub(crate) const HAS_PRIORITY: u8 = 32;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Reason(pub u32);
 
-#[allow(missing_docs, reason = "RFC 9113 explains them")]
 impl Reason {
     pub const NO_ERROR: Reason = Reason(0);
     pub const PROTOCOL_ERROR: Reason = Reason(1);

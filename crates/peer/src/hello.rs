@@ -60,7 +60,6 @@ pub(super) struct Hello {
 
 /// Why a connection is rejected. Both members log the same text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the error messages describe the variants")]
 pub enum Refusal {
     #[error(
         "one of the two members runs a release older than the cluster version. Upgrade it, or downgrade the cluster first: `etcdctl downgrade enable`. A member of 0.2 can never be in a cluster with a later release: restore a backup of its cluster, or follow it with --follow"

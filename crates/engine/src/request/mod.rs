@@ -171,7 +171,6 @@ pub enum MemberChange {
 
 /// Why a membership change was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum MemberError {
     #[error("member ID already exist")]
     Exists,

@@ -11,7 +11,6 @@ use crate::redo::Auth;
 
 /// An administrative request. Passwords are already hashed with bcrypt.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs, reason = "these are etcd's requests")]
 pub enum Command {
     Enable,
     Disable,

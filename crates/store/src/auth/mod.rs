@@ -51,7 +51,6 @@ impl fmt::Debug for Login {
 
 /// Why the auth rules reject a request. A rejected request has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum Refusal {
     #[error("root user does not exist")]
     RootUserNotExist,

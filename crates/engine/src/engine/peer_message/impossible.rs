@@ -14,7 +14,6 @@ const NUMBER_MAX: u64 = 1 << 60;
 
 /// Why a peer message is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum Impossible {
     #[error("a message for nonexistent lane {0}")]
     Lane(u16),
